@@ -4,7 +4,7 @@
 
 use criterion::{BatchSize, Criterion, criterion_group, criterion_main};
 use quorate_core::message::Role;
-use quorate_server::access::token::{Claims, SigningKey, TokenVerifier};
+use quorate_server::access::bearer_token::{Claims, SigningKey, TokenVerifier};
 
 fn check(c: &mut Criterion) {
     let [own, foreign] = [(); 2].map(|()| SigningKey::generate().expect("there is randomness"));
@@ -20,12 +20,12 @@ fn check(c: &mut Criterion) {
         ("check a cached token", sign(&own)),
         ("reject a forged token", sign(&foreign)),
     ] {
-        c.bench_function(name, |b| b.iter(|| verifier.user(&token)));
+        c.bench_function(name, |b| b.iter(|| verifier.verified_user(&token)));
     }
     c.bench_function("check a new token", |b| {
         b.iter_batched(
             || sign(&own),
-            |token| verifier.user(&token),
+            |token| verifier.verified_user(&token),
             BatchSize::SmallInput,
         );
     });

@@ -7,9 +7,9 @@
 use std::{env, error::Error, path::Path};
 
 use bytes::Bytes;
-use quorate_core::storage::{BucketId, MERKLE_SEAL_KEY, RecordKey, Table, Write, format};
+use quorate_core::storage::{BucketId, MERKLE_VALID_MARKER_KEY, RecordKey, Table, Write, format};
 use quorate_ring::{Ring, Token};
-use quorate_store::{DiskEngine, DiskOptions, Engine as _, Persist, ScanBounds};
+use quorate_store::{DiskEngine, DiskOptions, Engine as _, ScanBounds, SyncMode};
 
 type BoxResult<T = ()> = Result<T, Box<dyn Error>>;
 
@@ -32,13 +32,13 @@ fn main() -> BoxResult {
         .get(Table::Meta, b"ring")?
         .ok_or("no node has used this directory")?;
     let seed = Ring::from_bytes(&ring)?.seed();
-    let token = |number: usize| Token::of(seed, bucket, number.to_string().as_bytes()).get();
+    let token = |number: usize| Token::for_key(seed, bucket, number.to_string().as_bytes()).get();
 
     let id = bucket_at(&store, token(0))?;
     let key_of = |token, number: usize| RecordKey::new(token, id, number.to_string().into());
     let mut deletes = vec![Write::Delete {
         table: Table::Trees,
-        key: Bytes::from_static(MERKLE_SEAL_KEY),
+        key: Bytes::from_static(MERKLE_VALID_MARKER_KEY),
     }];
     let mut originals = Vec::new();
     for key in (0..).map(|number| key_of(token(number), number)) {
@@ -52,7 +52,7 @@ fn main() -> BoxResult {
             key: key.store_key(),
         });
     }
-    store.commit(&deletes, Persist::Now)?;
+    store.commit(&deletes, SyncMode::Now)?;
 
     let mut keys: Vec<_> = (0..count.parse()?)
         .map(|number| (token(number), number))
@@ -68,7 +68,7 @@ fn main() -> BoxResult {
                 value: format::encode(&key, &originals[number % originals.len()]),
             }
         });
-        store.commit(&copies.collect::<Vec<_>>(), Persist::Later)?;
+        store.commit(&copies.collect::<Vec<_>>(), SyncMode::Later)?;
     }
     Ok(store.flush()?)
 }
@@ -76,7 +76,7 @@ fn main() -> BoxResult {
 /// Returns the bucket of the record with this token.
 fn bucket_at(store: &DiskEngine, token: u64) -> BoxResult<BucketId> {
     let from = ScanBounds::new(
-        RecordKey::first(token).store_key(),
+        RecordKey::token_lower_bound(token).store_key(),
         Bytes::new(),
         1,
         1 << 20,

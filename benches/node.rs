@@ -10,28 +10,28 @@ use std::{env, hint::black_box, sync::Arc, time::Duration};
 use bytes::{Bytes, BytesMut};
 use criterion::{Criterion, criterion_group, criterion_main};
 use quorate_core::{
-    effect::api::{Moment, Output, RequestId},
+    effect::node_io::{ClockReading, Output, RequestId},
     message::{Message, Principal, Role, RpcId, batch, wire},
     model::{
         gc_epoch::GcEpoch,
         limits::Limits,
         versions::{
-            ApplyOutcome, ContextKey, DotAllocator, OpId, RetryStatus, VersionSet, VersionWrite,
-            coordinate,
+            ApplyOutcome, ContextMacKey, DotAllocator, OpId, RetryStatus, VersionSet, VersionWrite,
+            apply_client_write,
         },
     },
-    node::{Node, Options, StoredRing},
+    node::{Node, Options, StoredClusterState},
     storage::{
         BucketId, RecordKey,
+        data_dir_identity::{Identity, Incarnations},
         format::{self, Record},
-        identity::{Identity, Incarnations},
         merkle_trie::{Depth, MerkleTrie},
     },
 };
 use quorate_gossip::Instant;
-use quorate_ring::{Member, NodeId, NodeUuid, Partitions, Ring, RingEpoch};
+use quorate_ring::{Member, NodeId, NodeUuid, PartitionCount, Ring, RingEpoch};
 use quorate_store::{CommitWorker, Durability, MemoryEngine};
-use quorate_wire::{GetRequest, Request, Response, WriteRequest, WriterPool};
+use quorate_wire::{GetRequest, OpIdAllocator, Request, Response, WriteRequest};
 
 const VALUE: &[u8] = &[0x5a; 100];
 const KEYS: usize = 1_000;
@@ -71,7 +71,7 @@ fn overwritten(state: &VersionSet, number: u128) -> VersionSet {
     };
     let mut dot_allocator = DotAllocator::new(NodeUuid::new(number), 1, 100);
     let ApplyOutcome::NewVersion { version_set, .. } =
-        coordinate(Some(state), &mut dot_allocator, write)
+        apply_client_write(Some(state), &mut dot_allocator, write)
     else {
         panic!("a new write creates a version");
     };
@@ -99,13 +99,13 @@ fn bench_merges(c: &mut Criterion) {
 fn bench_merkle(c: &mut Criterion) {
     measure(c, "merkle/update", || {
         let mut trie = MerkleTrie::default();
-        for leaf in 0..Depth::MIN.leaves() {
-            trie.set(leaf, 1);
+        for leaf in 0..Depth::MIN.leaf_count() {
+            trie.set_leaf_hash(leaf, 1);
         }
         let mut token = 0_u64;
         move || {
             token = token.wrapping_add(0x9e37_79b9_7f4a_7c15);
-            black_box(&mut trie).add(Depth::MIN.leaf_of(token), token);
+            black_box(&mut trie).add_to_leaf_hash(Depth::MIN.leaf_of(token), token);
         }
     });
 }
@@ -116,7 +116,7 @@ fn bench_codec(c: &mut Criterion) {
         bucket: BucketId(1),
         key: "user:1000".into(),
     };
-    let record = Record::of(overwritten(&VersionSet::new(), 1));
+    let record = Record::from_version_set(overwritten(&VersionSet::new(), 1));
     let stored = format::encode(&key, &record);
     measure(c, "codec/encode-record", || {
         || format::encode(&key, black_box(&record))
@@ -136,7 +136,7 @@ fn bench_codec(c: &mut Criterion) {
         let messages = vec![message.clone(); count];
         let encode = || {
             let mut bytes = BytesMut::new();
-            batch::append(black_box(&messages), &mut bytes).expect("it fits a frame");
+            batch::append_frame(black_box(&messages), &mut bytes).expect("it fits a frame");
             bytes.freeze()
         };
         measure(c, &format!("codec/encode-{name}"), || encode);
@@ -150,9 +150,9 @@ fn bench_codec(c: &mut Criterion) {
 /// Three nodes with in-memory stores, and one client. Messages arrive immediately, and are not encoded.
 struct Cluster {
     nodes: Vec<(NodeId, Node, CommitWorker<MemoryEngine>)>,
-    now: Moment,
+    now: ClockReading,
     user: Principal,
-    writers: WriterPool,
+    writers: OpIdAllocator,
     requests: usize,
     /// The context of each key's last put.
     contexts: Vec<Option<Bytes>>,
@@ -162,10 +162,10 @@ fn options(ring: &Arc<Ring>, me: NodeId, number: u64) -> Options {
     Options {
         me,
         initial_ring: ring.clone(),
-        stored_ring: StoredRing::default(),
+        stored_ring: StoredClusterState::default(),
         cluster_id: 1,
         cluster_name: "bench".to_owned(),
-        context_key: ContextKey::new([1; 32]),
+        context_key: ContextMacKey::new([1; 32]),
         identity: Identity {
             cluster: 1,
             node: me,
@@ -175,11 +175,11 @@ fn options(ring: &Arc<Ring>, me: NodeId, number: u64) -> Options {
             lease_start: 1,
             lease_end: 1 << 20,
             rebuilding: false,
-            incarnations: Incarnations::default().with_next(1),
+            incarnations: Incarnations::default().with_next_incarnation(1),
         },
         durable_writes: true,
         limits: Limits::default(),
-        gossip: quorate_gossip::Config::lan(),
+        gossip: quorate_gossip::Config::for_lan(),
         seed: number,
     }
 }
@@ -190,10 +190,10 @@ impl Cluster {
         let members = ["n1", "n2", "n3"].map(|name| {
             Member::new(name, &format!("{name}:7400"), "a", 1).expect("it is well formed")
         });
-        let partitions = Partitions::new(256).expect("a power of two");
+        let partitions = PartitionCount::new(256).expect("a power of two");
         let ring =
             Arc::new(Ring::initial(members.to_vec(), partitions, 7, 3).expect("there are members"));
-        let now = Moment {
+        let now = ClockReading {
             mono: Instant::START,
             wall_ms: 1_750_000_000_000,
         };
@@ -209,8 +209,8 @@ impl Cluster {
         let mut cluster = Self {
             nodes: nodes.collect(),
             now,
-            user: Principal::internal("bench", Role::Write),
-            writers: WriterPool::default(),
+            user: Principal::for_internal_request("bench", Role::Write),
+            writers: OpIdAllocator::default(),
             requests: 0,
             contexts: vec![None; KEYS],
         };
@@ -225,7 +225,7 @@ impl Cluster {
     }
 
     fn advance_clock(&mut self, ms: u64) {
-        self.now = Moment {
+        self.now = ClockReading {
             mono: self.now.mono + Duration::from_millis(ms),
             wall_ms: self.now.wall_ms + ms,
         };
@@ -288,7 +288,7 @@ impl Cluster {
         let (number, key) = self.next_key();
         let op_id = self
             .writers
-            .begin(self.now.wall_ms, || self.requests as u64 + 1);
+            .allocate_op_id(self.now.wall_ms, || self.requests as u64 + 1);
         let context = self.contexts[number].take();
         let response = self.send_request(Request::Put(WriteRequest {
             bucket: "default".to_owned(),
@@ -299,7 +299,7 @@ impl Cluster {
             timeout_ms: 5_000,
             ..WriteRequest::default()
         }));
-        self.writers.end(op_id, Ok(&response));
+        self.writers.release_op_id(op_id, Ok(&response));
         let Response::Written(reply) = response else {
             panic!("the put failed: {response:?}");
         };

@@ -3,11 +3,11 @@
 #![allow(missing_docs, reason = "criterion generates the entry point")]
 
 use criterion::{Criterion, criterion_group, criterion_main};
-use quorate_ring::{Member, Partitions, Placement, Ring, Token};
+use quorate_ring::{Member, PartitionCount, Placement, Ring, Token};
 
 fn ring(nodes: usize, partitions: u32) -> Ring {
     let member = |at| Member::new(&format!("n{at}"), "127.0.0.1:1", "z", 1).expect("well formed");
-    let partitions = Partitions::new(partitions).expect("a power of two");
+    let partitions = PartitionCount::new(partitions).expect("a power of two");
     Ring::initial((0..nodes).map(member).collect(), partitions, 7, 5).expect("has members")
 }
 
@@ -18,7 +18,7 @@ fn lookup(c: &mut Criterion) {
     c.bench_function("hash a key and find its preference list", |b| {
         b.iter(|| {
             next = (next + 1) % keys.len();
-            let token = Token::of(ring.seed(), "default", keys[next].as_bytes());
+            let token = Token::for_key(ring.seed(), "default", keys[next].as_bytes());
             ring.owners(token, Placement::new(3))[0]
         });
     });

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
 use quorate_core::storage::{Command, IoId, Table, Write};
 use quorate_store::{
-    CommitWorker, DiskEngine, DiskOptions, Durability, Engine, MemoryEngine, Persist, ScanBounds,
+    CommitWorker, DiskEngine, DiskOptions, Durability, Engine, MemoryEngine, ScanBounds, SyncMode,
     fdatasync_probe,
 };
 
@@ -90,7 +90,7 @@ fn reads(c: &mut Criterion) {
     for part in numbers.chunks(1000) {
         let writes: Vec<Write> = part.iter().map(|number| put(*number)).collect();
         engine
-            .commit(&writes, Persist::Later)
+            .commit(&writes, SyncMode::Later)
             .expect("the disk takes writes");
     }
     let reader = engine.reader();

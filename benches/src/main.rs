@@ -5,27 +5,27 @@
 //! acknowledged writes, and `--verify` checks them after the run. It can also measure other stores,
 //! which `quorate-bench peers` starts for a comparison.
 
-mod compare;
+mod acked_write_checker;
+mod compare_runs;
 mod driver;
 mod fault;
 mod html;
 mod http_connections;
 mod key_distribution;
+mod key_value_generator;
+mod message_and_sync_counts;
 mod options;
-mod pacer;
 mod progress;
-mod quorums;
+mod quorum_staleness;
 mod report;
+mod request_pacer;
 mod runner;
 mod stats;
 mod store_comparison;
 mod system_stats;
 mod terminal;
-mod traffic;
 mod units;
-mod value;
 mod worker;
-mod write_ledger;
 
 use std::{process::ExitCode, time::Duration};
 
@@ -46,10 +46,10 @@ fn main() -> ExitCode {
     }
     let outcome = match verb {
         BenchCommand::Run(options) => run(*options),
-        BenchCommand::Compare(options) => compare::run(&options).map(|()| true),
+        BenchCommand::Compare(options) => compare_runs::run(&options).map(|()| true),
         BenchCommand::Connections(options) => block_on(http_connections::run(&options)),
         BenchCommand::Peers(options) => block_on(store_comparison::run(&options)),
-        BenchCommand::Quorums(options) => block_on(quorums::run(&options)),
+        BenchCommand::Quorums(options) => block_on(quorum_staleness::run(&options)),
     };
     match outcome {
         Ok(true) => ExitCode::SUCCESS,

@@ -11,7 +11,9 @@ use clap::{Args, Parser, Subcommand, ValueEnum, value_parser};
 use humantime::parse_duration;
 use quorate_wire::{ErrorBody, ErrorCode};
 
-use crate::{driver::TargetStore, fault::FaultSchedule, units, value::VALUE_BYTES_MIN};
+use crate::{
+    driver::TargetStore, fault::FaultSchedule, key_value_generator::VALUE_BYTES_MIN, units,
+};
 
 /// Generate load on a cluster, and measure throughput and latency.
 #[derive(Debug, Parser)]

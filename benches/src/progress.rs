@@ -37,22 +37,22 @@ impl ProgressDisplay {
     }
 
     /// Shows the results of one more second.
-    pub(crate) fn show(&mut self, second: &IntervalSample) {
+    pub(crate) fn show(&mut self, sample: &IntervalSample) {
         if self.bar.is_hidden() {
             return print_note(&format!(
                 "{:>5.0} s   {}",
-                second.at,
-                format_sample(second, "   ")
+                sample.at,
+                format_sample(sample, "   ")
             ));
         }
         if self.rates.len() >= SPARKLINE_WIDTH {
             self.rates.remove(0);
         }
-        self.rates.push(second.rate());
-        let phase = if second.at > 0.0 { "" } else { " warm-up" };
-        self.bar.inc(u64::from(second.at > 0.0));
+        self.rates.push(sample.rate());
+        let phase = if sample.at > 0.0 { "" } else { " warm-up" };
+        self.bar.inc(u64::from(sample.at > 0.0));
         let sparks = sparkline(&self.rates);
-        let summary = format_sample(second, "\n");
+        let summary = format_sample(sample, "\n");
         self.bar.set_message(format!("{sparks}{phase}\n{summary}"));
     }
 
@@ -63,19 +63,19 @@ impl ProgressDisplay {
 }
 
 /// Formats the throughput, latencies and errors of a second, with `separator` between them.
-fn format_sample(second: &IntervalSample, separator: &str) -> String {
-    let mut text = units::rate(second.rate());
-    for (name, histogram) in second.stats.latencies() {
+fn format_sample(sample: &IntervalSample, separator: &str) -> String {
+    let mut text = units::rate(sample.rate());
+    for (name, histogram) in sample.stats.latencies() {
         let [p50, p99, max] =
             [0.5, 0.99, 1.0].map(|at| units::latency(histogram.value_at_quantile(at)));
         let _ = write!(text, "{separator}{name} p50 {p50}, p99 {p99}, max {max}");
     }
-    let _ = write!(text, "{separator}errors: {}", second.stats.errors_text());
-    if second.backlog > 0 {
+    let _ = write!(text, "{separator}errors: {}", sample.stats.errors_text());
+    if sample.backlog > 0 {
         let _ = write!(
             text,
             "{separator}overdue operations: {}",
-            units::count(second.backlog)
+            units::count(sample.backlog)
         );
     }
     text

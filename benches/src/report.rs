@@ -12,12 +12,12 @@ use std::{
 use serde_json::{Value, json};
 
 use crate::{
-    compare, html,
+    compare_runs, html,
+    message_and_sync_counts::TrafficCounters,
     options::RunOptions,
     stats::{OpStats, micros},
     system_stats::{ProcessUsage, command_line},
     terminal::{print_note, table},
-    traffic::TrafficCounters,
     units,
 };
 
@@ -139,19 +139,19 @@ impl RunReport {
     }
 
     /// Adds the results of one second. Seconds of the warm-up appear in the chart, but not in the totals.
-    pub(crate) fn push(&mut self, second: IntervalSample) {
-        if second.at > 0.0 {
-            self.total.add(&second.stats);
+    pub(crate) fn push(&mut self, sample: IntervalSample) {
+        if sample.at > 0.0 {
+            self.total.add(&sample.stats);
             self.process_usage
-                .resize(second.usage.len(), ProcessUsage::default());
-            for (used, more) in self.process_usage.iter_mut().zip(&second.usage) {
+                .resize(sample.usage.len(), ProcessUsage::default());
+            for (used, more) in self.process_usage.iter_mut().zip(&sample.usage) {
                 used.cpu += more.cpu;
                 used.written_bytes += more.written_bytes;
                 used.resident_bytes = more.resident_bytes;
             }
         }
-        if second.seconds > 0.1 {
-            self.series.push(second.json());
+        if sample.seconds > 0.1 {
+            self.series.push(sample.json());
         }
     }
 
@@ -204,7 +204,7 @@ impl RunReport {
             .zip(&self.other_stores)
         {
             let _ = write!(text, "\n{}", report.text());
-            text += &compare::compare(slice::from_ref(other), slice::from_ref(&results))
+            text += &compare_runs::compare(slice::from_ref(other), slice::from_ref(&results))
                 .text(report.target, self.target);
         }
         let page = self
@@ -235,7 +235,8 @@ impl RunReport {
         let ratios: Value = others
             .iter()
             .map(|other| {
-                let compared = compare::compare(slice::from_ref(other), slice::from_ref(&results));
+                let compared =
+                    compare_runs::compare(slice::from_ref(other), slice::from_ref(&results));
                 json!({ "to": other["target"], "metrics": compared.json() })
             })
             .collect();

@@ -22,19 +22,19 @@ use tokio::{
 #[cfg(feature = "etcd")]
 use crate::driver::etcd::Etcd;
 use crate::{
+    acked_write_checker::{ReadCheck, WriteLedger},
     driver::{Driver, ReadValues, TargetStore, http::Http, quorate::Quorate, redis::Redis},
     fault::FaultSchedule,
     key_distribution::KeyChooser,
+    key_value_generator::KeyNames,
     options::{OpMix, RunOptions},
-    pacer::Pacer,
     progress::{ProgressDisplay, progress_bar},
     report::{FaultEvent, IntervalSample, RunReport},
+    request_pacer::Pacer,
     stats::OpStats,
     system_stats::{self, Processes},
     terminal,
-    value::KeyNames,
     worker::{InsertTracker, LoadClient, OwnRecord, RunState},
-    write_ledger::{ReadCheck, WriteLedger},
 };
 
 /// The maximum number of attempts to read or write a record before or after the measurement.
@@ -289,15 +289,15 @@ async fn measure<D: Driver>(
     };
     for boundary in sample_times(run.warm_up, run.duration) {
         sleep_until((start + boundary).into()).await;
-        let second = sampler.take_sample(shared, &pace, processes);
-        sampler.show(&second, &events);
-        if second.at <= 0.0 {
+        let sample = sampler.take_sample(shared, &pace, processes);
+        sampler.show(&sample, &events);
+        if sample.at <= 0.0 {
             // Still warming up: take new baselines, so that the report excludes the warm-up's CPU
             // time and traffic.
             own_cpu = system_stats::own_cpu();
             traffic = traffic.and_then(|_| processes.traffic());
         }
-        report.push(second);
+        report.push(sample);
     }
     pace.stop();
     // Stop the clock before the last operations finish. Concurrency falls while they drain, and a store that
@@ -420,13 +420,13 @@ impl Sampler {
         }
     }
 
-    fn show(&mut self, second: &IntervalSample, events: &FaultLog) {
+    fn show(&mut self, sample: &IntervalSample, events: &FaultLog) {
         let events = events.lock().unwrap_or_else(PoisonError::into_inner);
         for event in &events[self.events_printed..] {
             self.display.print_line(&event.text());
         }
         self.events_printed = events.len();
-        self.display.show(second);
+        self.display.show(sample);
     }
 }
 

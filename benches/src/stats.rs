@@ -9,7 +9,7 @@ use hdrhistogram::Histogram;
 use quorate_wire::ErrorBody;
 use serde_json::{Map, Value, json};
 
-use crate::{units, write_ledger::ReadCheck};
+use crate::{acked_write_checker::ReadCheck, units};
 
 /// Longest latency in the histograms, in microseconds. Longer latencies are clamped to it.
 const LATENCY_US_MAX: u64 = 60_000_000;

@@ -5,7 +5,7 @@
 //! at a time. Every second round goes backwards, so that a steady drift favours no contender.
 
 mod cluster;
-mod contender;
+mod compared_stores;
 mod results_table;
 
 use std::{
@@ -18,7 +18,7 @@ use quorate_wire::{ErrorBody, ErrorCode};
 
 use self::{
     cluster::LocalCluster,
-    contender::Contender,
+    compared_stores::Contender,
     results_table::{ResultsTable, RoundResult},
 };
 use crate::{

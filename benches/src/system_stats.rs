@@ -14,7 +14,7 @@ use std::{
 
 use serde_json::{Value, json};
 
-use crate::{driver::without_password, traffic::TrafficCounters};
+use crate::{driver::without_password, message_and_sync_counts::TrafficCounters};
 
 /// Kernel clock ticks per second; the same on every common Linux.
 const TICKS_PER_SECOND: u64 = 100;

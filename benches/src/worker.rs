@@ -2,7 +2,7 @@
 //!
 //! The mixes are those of YCSB. Each client writes only records of its own, so that their values
 //! can carry sequence numbers that reads check. It draws the records to write from the same
-//! distribution as the records to read. The module `pacer` decides when an operation begins.
+//! distribution as the records to read. The module `request_pacer` decides when an operation begins.
 
 use std::{
     collections::BTreeSet,
@@ -15,13 +15,13 @@ use rand::RngExt as _;
 use rand_pcg::Pcg64Mcg;
 
 use crate::{
+    acked_write_checker::WriteLedger,
     driver::Driver,
     key_distribution::KeyChooser,
+    key_value_generator::{self, KeyNames},
     options::{OpMix, RunOptions},
-    pacer::Pacer,
+    request_pacer::Pacer,
     stats::{OpKind, OpStats},
-    value::{self, KeyNames},
-    write_ledger::WriteLedger,
 };
 
 /// The state that all clients of a run share.
@@ -241,7 +241,7 @@ impl<D: Driver> LoadClient<D> {
         let owned = &mut self.owned[own];
         owned.sequence += 1;
         let size = self.rng.random_range(sizes.min..=sizes.max);
-        let bytes = value::generate(owned.record, owned.sequence, size);
+        let bytes = key_value_generator::generate(owned.record, owned.sequence, size);
         let key = shared.key_names.key(owned.record);
         let started = Instant::now();
         match shared

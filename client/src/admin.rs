@@ -37,10 +37,10 @@ use quorate_wire::{
 };
 
 use crate::{
-    attempts::{Idempotency, unexpected_response},
     client::Client,
     error::{Error, Result},
     ops::millis_ceil,
+    retry_loop::{Idempotency, unexpected_response},
 };
 
 /// How often `wait_for_index` checks whether the index is built.
@@ -269,7 +269,10 @@ impl Admin {
             send_request!(self, Request::Ring, Idempotency::Read, Response::Ring(reply) => reply);
         let ring = Ring::from_bytes(&reply?.ring)
             .map_err(|error| ErrorBody::new(ErrorCode::Internal, error.to_string()))?;
-        let named = ring.rules().values().filter(|rule| !rule.name.is_empty());
+        let named = ring
+            .placement_rules()
+            .values()
+            .filter(|rule| !rule.name.is_empty());
         Ok(named
             .map(|rule| (rule.name.clone(), rule.counts.clone()))
             .collect())
@@ -309,12 +312,12 @@ impl Admin {
     }
 
     pub(crate) async fn change_ring(&self, request: RingRequest) -> Result<RingStatus> {
-        let effect = if request.is_query() {
+        let idempotency = if request.is_query() {
             Idempotency::Read
         } else {
             Idempotency::AtMostOnce
         };
-        send_request!(self, request.with_timeout(0), effect, Response::RingChange(ring) => *ring)
+        send_request!(self, request.with_timeout(0), idempotency, Response::RingChange(ring) => *ring)
     }
 
     /// Makes a node reject clients, so that it can be stopped without failing a request.

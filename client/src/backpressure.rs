@@ -24,21 +24,21 @@ use crate::retry::RetryBudget;
 const BYTES_PER_PERMIT: usize = 32 << 10;
 /// An operation is admitted only if half its timeout, or at least this much, remains. A write that is sent
 /// just before its deadline would have an unknown outcome.
-const TIME_RESERVE_MAX: Duration = Duration::from_secs(2);
+const REQUIRED_TIME_LEFT_MAX: Duration = Duration::from_secs(2);
 /// The queue counts as stalled after this many consecutive checks without progress. Elapsed time would be
 /// misleading if the caller blocked its runtime, and has yet to process the responses that arrived.
-const STALL_CHECKS: u32 = 4;
+const CHECKS_UNTIL_STALLED: u32 = 4;
 
 /// How long an operation may take.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Timeout {
+pub(crate) enum OperationTimeout {
     /// A timeout that the caller has set. It includes the time in the queue.
     Explicit(Duration),
     /// The default timeout, which excludes queueing. A queued operation fails if the queue stalls this long.
     Default(Duration),
 }
 
-impl Timeout {
+impl OperationTimeout {
     pub(crate) const fn duration(self) -> Duration {
         let (Self::Explicit(duration) | Self::Default(duration)) = self;
         duration
@@ -77,11 +77,15 @@ impl AdmissionQueue {
     /// would take many timeout periods to fail when the cluster is down.
     pub(crate) fn record_progress(&self) {
         self.completed.fetch_add(1, Ordering::Relaxed);
-        self.retry_budget.deposit();
+        self.retry_budget.refill_after_success();
     }
 
     /// Waits until an operation may start. `bytes` is the size of its value.
-    pub(crate) async fn admit(&self, bytes: usize, limit: Timeout) -> Result<Permit, ErrorBody> {
+    pub(crate) async fn admit(
+        &self,
+        bytes: usize,
+        limit: OperationTimeout,
+    ) -> Result<Permit, ErrorBody> {
         let count = (1 + bytes / BYTES_PER_PERMIT).min(self.capacity);
         let count = u32::try_from(count).unwrap_or(u32::MAX);
         if let Ok(permits) = self.permits.clone().try_acquire_many_owned(count) {
@@ -92,22 +96,24 @@ impl AdmissionQueue {
         }
         // Boxed, to keep the future of every operation small.
         let permit = match limit {
-            Timeout::Explicit(limit) => Box::pin(self.acquire_with_timeout(count, limit)).await,
-            Timeout::Default(limit) => Box::pin(self.acquire_unless_stalled(count, limit)).await,
+            OperationTimeout::Explicit(limit) => {
+                Box::pin(self.acquire_with_timeout(count, limit)).await
+            }
+            OperationTimeout::Default(limit) => {
+                Box::pin(self.acquire_unless_stalled(count, limit)).await
+            }
         };
         permit.ok_or_else(|| {
             let message = "the operation timed out in this client's queue";
             ErrorBody::overloaded(Limit::ClientOperations, message)
                 .not_applied()
-                .with_advice(
-                    "Send fewer at once, or allow more time",
-                )
+                .with_advice("Send fewer at once, or allow more time")
         })
     }
 
     async fn acquire_with_timeout(&self, count: u32, limit: Duration) -> Option<Permit> {
         let began = Instant::now();
-        let reserve = (limit / 2).min(TIME_RESERVE_MAX);
+        let reserve = (limit / 2).min(REQUIRED_TIME_LEFT_MAX);
         let acquire = self.permits.clone().acquire_many_owned(count);
         let permits = timeout(limit.saturating_sub(reserve), acquire)
             .await
@@ -123,9 +129,9 @@ impl AdmissionQueue {
     async fn acquire_unless_stalled(&self, count: u32, limit: Duration) -> Option<Permit> {
         let mut acquire = pin!(self.permits.clone().acquire_many_owned(count));
         let mut stalls = 0;
-        while stalls < STALL_CHECKS {
+        while stalls < CHECKS_UNTIL_STALLED {
             let before = self.completed.load(Ordering::Relaxed);
-            if let Ok(permits) = timeout(limit / STALL_CHECKS, &mut acquire).await {
+            if let Ok(permits) = timeout(limit / CHECKS_UNTIL_STALLED, &mut acquire).await {
                 return Some(Permit {
                     time_left: limit,
                     _permits: permits.ok()?,

@@ -49,7 +49,9 @@ impl Client {
     /// As [`ClientBuilder::connect`].
     pub fn connect_with(builder: ClientBuilder) -> Result<Self, ConnectError> {
         let runtime = builder.io_runtime()?;
-        let inner = runtime.handle.block_on(builder.connect_on(&runtime))?;
+        let inner = runtime
+            .handle
+            .block_on(builder.connect_on_runtime(&runtime))?;
         Ok(Self { inner })
     }
 

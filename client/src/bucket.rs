@@ -6,14 +6,14 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use crate::{
     client::Client,
-    document,
     error::{Error, Result},
+    json_edit,
     ops::{
-        OpScope,
+        CommonOpFields,
         batch::Batch,
         feed::Feed,
         get::Get,
-        keys::Keys,
+        list_keys::Keys,
         lock::Lock,
         query::Query,
         update::Update,
@@ -28,14 +28,14 @@ use crate::{
 /// A key is 1 to 4,096 bytes. A value has at most the bucket's `value_bytes_max`, 1 MiB by default.
 /// Handles are cheap to make and to clone.
 #[derive(Clone, Debug)]
-pub struct Bucket(OpScope);
+pub struct Bucket(CommonOpFields);
 
 impl Client {
     /// Returns the handle of a bucket. This sends nothing: if there is no such bucket, its operations
     /// fail with [`UnknownBucket`](crate::ErrorCode::UnknownBucket).
     #[must_use]
     pub fn bucket(&self, name: impl Into<String>) -> Bucket {
-        Bucket(OpScope::new(self.clone(), name.into(), None))
+        Bucket(CommonOpFields::new(self.clone(), name.into(), None))
     }
 
     /// Short for [`Bucket::get`].
@@ -113,7 +113,7 @@ impl Session {
     /// Returns a handle whose gets, writes and updates belong to this session. Listings do not.
     #[must_use]
     pub fn bucket(&self, name: impl Into<String>) -> Bucket {
-        Bucket(OpScope::new(
+        Bucket(CommonOpFields::new(
             self.client.clone(),
             name.into(),
             Some(self.clone()),
@@ -417,7 +417,7 @@ impl Bucket {
             // Check that the merged value can be decoded again. For example, JSON encodes NaN as
             // null, which the next update could not read as a number.
             serde_json::from_slice::<T>(&json).map_err(|error| {
-                Error::invalid(format!(
+                Error::invalid_argument(format!(
                     "the merged value cannot be read back: {error}; nothing was applied"
                 ))
             })?;
@@ -458,16 +458,16 @@ impl Bucket {
                 }));
             }
             let stored = siblings.first().map_or(&b"{}"[..], |only| &only.value[..]);
-            document::apply_edit::<T>(stored, &mut edit).map_err(|error| {
+            json_edit::apply_edit::<T>(stored, &mut edit).map_err(|error| {
                 let name = std::any::type_name::<T>();
-                Error::invalid(format!(
+                Error::invalid_argument(format!(
                     "the value cannot be edited as a {name}: {error}; nothing was applied"
                 ))
             })
         };
         Update::new(self.0.clone(), key.as_ref(), merge)
             .default_content_type(json_content_type())
-            .into_edit()
+            .into_document_edit()
     }
 
     /// Lists the keys of the bucket, in the order of their hashes. A listing reads the whole bucket, also
@@ -544,7 +544,7 @@ fn json_content_type() -> ContentType {
 
 fn to_json<T: Serialize + ?Sized>(value: &T) -> Result<Bytes> {
     let json = serde_json::to_vec(value).map_err(|error| {
-        Error::invalid(format!(
+        Error::invalid_argument(format!(
             "the value cannot be written as JSON: {error}; nothing was applied"
         ))
     })?;

@@ -10,13 +10,13 @@ use tokio::{
 use tracing::{Instrument as _, field};
 
 use crate::{
-    attempts::{self, Idempotency},
-    backpressure::Timeout,
+    backpressure::OperationTimeout,
+    connection_pool::{ClientSettings, Pool},
+    contexts_and_ids::OpId,
     error::ConnectError,
-    ids::OpId,
     io_runtime::IoRuntime,
-    pool::{ClientSettings, Pool},
     profile::Profile,
+    retry_loop::{self, Idempotency},
 };
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -29,7 +29,7 @@ const TIMEOUT_MAX: Duration = Duration::from_hours(30 * 24);
 #[derive(Clone, Debug)]
 pub struct Client {
     pub(crate) pool: Arc<Pool>,
-    timeout: Timeout,
+    timeout: OperationTimeout,
     /// True if this clone bypasses the admission queue, because its operation has a permit or needs none.
     pub(crate) skips_queue: bool,
     /// A bucket precondition to attach to every write. Set only in clones that write to a single bucket.
@@ -62,7 +62,7 @@ impl ClientBuilder {
     /// An explicit timeout, set here or per operation, includes the time in the client's queue. The default
     /// timeout excludes it: a queued operation fails only if the cluster serves nothing for five seconds.
     pub fn timeout(mut self, timeout: Duration) -> Self {
-        self.settings.timeout = Timeout::Explicit(timeout.min(TIMEOUT_MAX));
+        self.settings.timeout = OperationTimeout::Explicit(timeout.min(TIMEOUT_MAX));
         self
     }
 
@@ -111,7 +111,7 @@ impl ClientBuilder {
     /// the nodes are not in the client's site.
     pub async fn connect(self) -> Result<Client, ConnectError> {
         let runtime = self.io_runtime()?;
-        self.connect_on(&runtime).await
+        self.connect_on_runtime(&runtime).await
     }
 
     pub(crate) fn io_runtime(&self) -> io::Result<IoRuntime> {
@@ -121,10 +121,16 @@ impl ClientBuilder {
         }
     }
 
-    pub(crate) async fn connect_on(self, runtime: &IoRuntime) -> Result<Client, ConnectError> {
+    pub(crate) async fn connect_on_runtime(
+        self,
+        runtime: &IoRuntime,
+    ) -> Result<Client, ConnectError> {
         let timeout = self.settings.timeout;
         let connecting = Box::pin(Pool::connect(self.settings, runtime.clone()));
-        let pool = runtime.run(connecting).await.map_err(io::Error::from)??;
+        let pool = runtime
+            .spawn_and_wait(connecting)
+            .await
+            .map_err(io::Error::from)??;
         Ok(Client {
             pool,
             timeout,
@@ -157,7 +163,7 @@ impl Client {
         ClientBuilder {
             settings: ClientSettings {
                 profile: profile.clone(),
-                timeout: Timeout::Default(DEFAULT_TIMEOUT),
+                timeout: OperationTimeout::Default(DEFAULT_TIMEOUT),
                 pinned_node: None,
                 in_flight_max: IN_FLIGHT_MAX,
                 discovers_nodes: true,
@@ -169,7 +175,7 @@ impl Client {
     /// Returns the id of the cluster, from the client's certificate.
     #[must_use]
     pub fn cluster(&self) -> u128 {
-        self.pool.cluster()
+        self.pool.cluster_id()
     }
 
     /// Returns the site whose nodes this client uses. A cluster without sites has the one site `main`.
@@ -182,7 +188,7 @@ impl Client {
     /// write; see [`Write::op_id`](crate::Write::op_id).
     #[must_use]
     pub fn op_id(&self) -> OpId {
-        self.pool.op_id()
+        self.pool.new_standalone_op_id()
     }
 
     /// Closes all connections, including those of clones, and notifies the nodes. Later operations fail
@@ -199,14 +205,14 @@ impl Client {
     }
 
     /// Like [`timeout`](Self::timeout), but also reports whether the timeout is explicit or the default.
-    pub(crate) fn effective_timeout(&self, requested: Option<Duration>) -> Timeout {
+    pub(crate) fn effective_timeout(&self, requested: Option<Duration>) -> OperationTimeout {
         requested.map_or(self.timeout, |requested| {
-            Timeout::Explicit(requested.min(TIMEOUT_MAX))
+            OperationTimeout::Explicit(requested.min(TIMEOUT_MAX))
         })
     }
 
     /// Sends a write with a newly allocated operation id, and returns the id and the response.
-    pub(crate) async fn call_with_new_id(
+    pub(crate) async fn send_with_new_op_id(
         &self,
         mut request: Request,
         timeout: Option<Duration>,
@@ -220,23 +226,27 @@ impl Client {
                 // The caller's runtime was blocked. Sending with so little time left risks an unknown
                 // outcome.
                 match limit {
-                    Timeout::Default(_) => begun = Instant::now(),
-                    Timeout::Explicit(_) => timeout = Duration::ZERO,
+                    OperationTimeout::Default(_) => begun = Instant::now(),
+                    OperationTimeout::Explicit(_) => timeout = Duration::ZERO,
                 }
             }
         }
         let mut is_first = true;
         loop {
-            let id = self.pool.begin_write();
+            let id = self.pool.allocate_write_op_id();
             if let Request::Put(write) | Request::Delete(write) | Request::Restore(write) =
                 &mut request
             {
                 write.op_id = id.to_bytes();
             }
             let left = Some(timeout.saturating_sub(begun.elapsed()));
-            let result = self.run(&mut request, Idempotency::Idempotent, left).await;
+            let result = self
+                .admit_and_send_request(&mut request, Idempotency::Idempotent, left)
+                .await;
             let number = u128::from_be_bytes(*id.as_bytes());
-            self.pool.writers().end(number, result.as_ref());
+            self.pool
+                .lock_op_id_allocator()
+                .release_op_id(number, result.as_ref());
             let is_future_dated = result.as_ref().is_err_and(|error| {
                 error.code == ErrorCode::InvalidArgument && error.limit == Some(Limit::FutureDate)
             });
@@ -255,7 +265,7 @@ impl Client {
             if !self.pool.clock.is_fresh(begun) {
                 // Ignore errors: the write that follows will report them.
                 let _ = self
-                    .call(Request::Ring, Idempotency::Read, Some(timeout))
+                    .send_request(Request::Ring, Idempotency::Read, Some(timeout))
                     .await;
             }
         };
@@ -265,16 +275,17 @@ impl Client {
         }
     }
 
-    pub(crate) async fn call(
+    pub(crate) async fn send_request(
         &self,
         mut request: Request,
         idempotency: Idempotency,
         timeout: Option<Duration>,
     ) -> Result<Response, ErrorBody> {
-        self.run(&mut request, idempotency, timeout).await
+        self.admit_and_send_request(&mut request, idempotency, timeout)
+            .await
     }
 
-    async fn run(
+    async fn admit_and_send_request(
         &self,
         request: &mut Request,
         idempotency: Idempotency,
@@ -290,7 +301,7 @@ impl Client {
             None
         } else {
             Some(
-                attempts::queue_of(&self.pool, request)
+                retry_loop::admission_queue_for(&self.pool, request)
                     .admit(0, limit)
                     .await?,
             )
@@ -298,7 +309,7 @@ impl Client {
         let time_left = permit
             .as_ref()
             .map_or_else(|| limit.duration(), |permit| permit.time_left);
-        let call = attempts::run(&self.pool, request, idempotency, time_left);
+        let call = retry_loop::run_with_retries(&self.pool, request, idempotency, time_left);
         call.instrument(span).await
     }
 }

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 /// The estimate expires, because of clock drift, if no fast response has confirmed it for this long.
 const ESTIMATE_TTL: Duration = Duration::from_mins(1);
 /// How long to cache a response in which the node did not know the cluster's time.
-const UNKNOWN_TIME_TTL: Duration = Duration::from_secs(1);
+const NO_ESTIMATE_CACHE_TTL: Duration = Duration::from_secs(1);
 /// A response that takes longer than this gives only a lower bound on the cluster's time.
 const PRECISE_RTT_MAX: Duration = Duration::from_millis(250);
 
@@ -32,7 +32,7 @@ struct TimeEstimate {
 }
 
 impl TimeEstimate {
-    fn time(&self, now: Instant) -> Option<Duration> {
+    fn cluster_time_at(&self, now: Instant) -> Option<Duration> {
         Some(self.time? + now.saturating_duration_since(self.observed_at))
     }
 
@@ -46,12 +46,12 @@ impl TimeEstimate {
 impl ClusterClock {
     /// Updates the estimate from the response to a request that started at `sent`. `time_ms` is the reported
     /// time in Unix milliseconds, or zero if the node does not know the time.
-    pub(crate) fn observe(&self, time_ms: u64, sent: Instant, now: Instant) {
+    pub(crate) fn record_node_time(&self, time_ms: u64, sent: Instant, now: Instant) {
         let wall = wall_clock();
         let took = now.saturating_duration_since(sent);
-        let mut estimate = self.estimate();
+        let mut estimate = self.lock_estimate();
         let current = estimate.filter(|current| current.is_fresh(now, wall));
-        let expected = current.and_then(|current| current.time(now));
+        let expected = current.and_then(|current| current.cluster_time_at(now));
         if time_ms == 0 && expected.is_some() {
             return;
         }
@@ -59,7 +59,7 @@ impl ClusterClock {
         let reported = Duration::from_millis(time_ms);
         let time = expected.map_or(reported, |time| time.clamp(reported, reported + took));
         let fresh_until = match time_ms {
-            0 => now + UNKNOWN_TIME_TTL,
+            0 => now + NO_ESTIMATE_CACHE_TTL,
             _ if took <= PRECISE_RTT_MAX => now + ESTIMATE_TTL,
             _ => current.map_or(now, |current| current.fresh_until),
         };
@@ -73,23 +73,25 @@ impl ClusterClock {
 
     /// True if the estimate is recent enough to timestamp a write that started at `begun`.
     pub(crate) fn is_fresh(&self, begun: Instant) -> bool {
-        self.estimate().is_some_and(|current| {
+        self.lock_estimate().is_some_and(|current| {
             begun <= current.observed_at || current.is_fresh(Instant::now(), wall_clock())
         })
     }
 
     /// Drops the estimate, because a node has found it wrong or none could confirm it.
     pub(crate) fn invalidate(&self) {
-        *self.estimate() = None;
+        *self.lock_estimate() = None;
     }
 
     /// The cluster's estimated time in Unix milliseconds; zero if no node has reported it.
     pub(crate) fn time_ms(&self, now: Instant) -> u64 {
-        let time = self.estimate().and_then(|current| current.time(now));
+        let time = self
+            .lock_estimate()
+            .and_then(|current| current.cluster_time_at(now));
         time.map_or(0, |time| u64::try_from(time.as_millis()).unwrap_or(0))
     }
 
-    fn estimate(&self) -> MutexGuard<'_, Option<TimeEstimate>> {
+    fn lock_estimate(&self) -> MutexGuard<'_, Option<TimeEstimate>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -112,11 +114,11 @@ mod tests {
         let start = Instant::now();
         let after = |seconds| start + Duration::from_secs(seconds);
         assert_eq!(clock.time_ms(start), 0, "no time was reported yet");
-        clock.observe(1_000, start, start);
-        clock.observe(0, after(10), after(10));
-        clock.observe(11_000, after(10), after(20));
+        clock.record_node_time(1_000, start, start);
+        clock.record_node_time(0, after(10), after(10));
+        clock.record_node_time(11_000, after(10), after(20));
         assert_eq!(clock.time_ms(after(30)), 31_000);
-        clock.observe(7_000, after(30), after(30));
+        clock.record_node_time(7_000, after(30), after(30));
         assert_eq!(clock.time_ms(after(31)), 8_000);
     }
 
@@ -124,8 +126,8 @@ mod tests {
     fn time_estimate_expires_after_one_minute_or_host_suspend() {
         let clock = ClusterClock::default();
         let start = Instant::now();
-        clock.observe(1_000, start, start);
-        let current = clock.estimate().unwrap();
+        clock.record_node_time(1_000, start, start);
+        let current = clock.lock_estimate().unwrap();
         assert!(current.is_fresh(start + ESTIMATE_TTL, current.wall + ESTIMATE_TTL));
         assert!(!current.is_fresh(start + ESTIMATE_TTL * 2, current.wall));
         assert!(!current.is_fresh(start, current.wall + ESTIMATE_TTL));

@@ -2,7 +2,7 @@
 
 use quorate_wire::{Cause, ErrorBody, ErrorCode, Limit};
 
-use crate::{ids::OpId, profile::ProfileError, tls::TlsError};
+use crate::{contexts_and_ids::OpId, profile::ProfileError, tls::TlsError};
 
 /// The result of an operation.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
@@ -129,26 +129,26 @@ impl Error {
         &self.body.stored_on
     }
 
-    pub(crate) fn invalid(message: impl Into<String>) -> Self {
+    pub(crate) fn invalid_argument(message: impl Into<String>) -> Self {
         ErrorBody::new(ErrorCode::InvalidArgument, message).into()
     }
 
     pub(crate) fn lock_lost() -> Self {
-        Self::from_read(ErrorBody::new(
+        Self::from_failed_read(ErrorBody::new(
             ErrorCode::Conflict,
             "the lock was not renewed in time, and may be lost",
         ))
     }
 
     /// Converts the error of a read. A read changes nothing, so its outcome is never reported as unknown.
-    pub(crate) fn from_read(mut body: ErrorBody) -> Self {
+    pub(crate) fn from_failed_read(mut body: ErrorBody) -> Self {
         if body.code == ErrorCode::UnknownOutcome {
             body.code = ErrorCode::Unavailable;
         }
         body.into()
     }
 
-    pub(crate) fn from_write(body: ErrorBody, op_id: Option<OpId>) -> Self {
+    pub(crate) fn from_failed_write(body: ErrorBody, op_id: Option<OpId>) -> Self {
         let body = Box::new(body);
         Self { body, op_id }
     }
@@ -166,14 +166,14 @@ impl Error {
     }
 
     pub(crate) fn without_op_id(self) -> Self {
-        Self::from_write(*self.body, None)
+        Self::from_failed_write(*self.body, None)
     }
 }
 
 #[doc(hidden)]
 impl From<ErrorBody> for Error {
     fn from(body: ErrorBody) -> Self {
-        Self::from_write(body, None)
+        Self::from_failed_write(body, None)
     }
 }
 
@@ -209,8 +209,8 @@ pub enum ConnectError {
 
 /// Joins the first few reasons, and counts the others: a profile may name hundreds of nodes.
 fn join_truncated(reasons: &[String]) -> String {
-    const LISTED_MAX: usize = 5;
-    match reasons.split_at_checked(LISTED_MAX) {
+    const LISTED_REASONS_MAX: usize = 5;
+    match reasons.split_at_checked(LISTED_REASONS_MAX) {
         Some((first, rest)) if !rest.is_empty() => {
             format!("{}; and {} more", first.join("; "), rest.len())
         }

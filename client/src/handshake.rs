@@ -7,12 +7,12 @@ use quinn::{Connection, ConnectionError, Endpoint, RecvStream, SendStream};
 use quorate_ring::MAIN_SITE;
 
 use crate::{
-    node_link::{DialCause, DialError, NodeLink},
+    node_state::{DialError, DialErrorKind, NodeLink},
     tls,
     tls::{Alpn, Credentials},
     transport::{
         ConnectFailure, DnsFailure, close, connect,
-        failure::{describe, is_expiry_alert, is_tls_alert},
+        connect_failure::{describe_connection_error, is_expiry_alert, is_tls_alert},
     },
 };
 use quorate_wire::{
@@ -47,34 +47,34 @@ impl NewConnection {
                  or nodes in the profile",
                 self.site()
             ),
-            cause: DialCause::OtherSite,
+            cause: DialErrorKind::OtherSite,
         })
     }
 }
 
-fn transient(message: impl Into<Box<dyn Error>>) -> DialError {
+fn transient_dial_error(message: impl Into<Box<dyn Error>>) -> DialError {
     DialError {
         message: message.into().to_string(),
-        cause: DialCause::Transient,
+        cause: DialErrorKind::Transient,
     }
 }
 
-fn denied(message: impl Into<Box<dyn Error>>) -> DialError {
+fn access_denied_error(message: impl Into<Box<dyn Error>>) -> DialError {
     DialError {
         message: message.into().to_string(),
-        cause: DialCause::Denied,
+        cause: DialErrorKind::Denied,
     }
 }
 
 const fn certificate_rejected(message: String) -> DialError {
     DialError {
         message,
-        cause: DialCause::CertificateRejected,
+        cause: DialErrorKind::CertificateRejected,
     }
 }
 
 /// Connects to a node. The caller sets a timeout.
-pub(crate) async fn open(
+pub(crate) async fn connect_to_node(
     endpoint: &Endpoint,
     credentials: &Credentials,
     link: &NodeLink,
@@ -82,7 +82,7 @@ pub(crate) async fn open(
 ) -> Result<NewConnection, DialError> {
     let config = credentials
         .client_config(Alpn::Client, link.name.as_deref())
-        .map_err(denied)?;
+        .map_err(access_denied_error)?;
     let connected = connect(endpoint, &config, &link.address).await;
     let connection = connected.map_err(|failure| match failure {
         ConnectFailure::Connection(why) => classify_error(&why),
@@ -93,7 +93,7 @@ pub(crate) async fn open(
         | ConnectFailure::CachedAddress(..)
         | ConnectFailure::NoIpv6(_)
         | ConnectFailure::Dial(_)
-        | ConnectFailure::Refused) => transient(other),
+        | ConnectFailure::Refused) => transient_dial_error(other),
     })?;
     match exchange_hello(&connection, credentials, ring_epoch).await {
         Ok((streams, reader, reply)) => Ok(NewConnection {
@@ -121,43 +121,45 @@ async fn exchange_hello(
     credentials: &Credentials,
     ring_epoch: u64,
 ) -> Result<HelloExchange, DialError> {
-    tls::peer_identity(connection).map_err(denied)?;
+    tls::peer_identity(connection).map_err(access_denied_error)?;
     let identity = credentials.identity();
     let mut out = BytesMut::new();
     let hello = Hello::new(identity.cluster, identity.name.as_str(), ring_epoch);
-    frame::append(&mut out, kind::HELLO, 0, &hello).map_err(transient)?;
-    let (mut send, mut receive) = connection.open_bi().await.map_err(transient)?;
-    send.write_chunk(out.freeze()).await.map_err(transient)?;
+    frame::append(&mut out, kind::HELLO, 0, &hello).map_err(transient_dial_error)?;
+    let (mut send, mut receive) = connection.open_bi().await.map_err(transient_dial_error)?;
+    send.write_chunk(out.freeze())
+        .await
+        .map_err(transient_dial_error)?;
     let mut reader = FrameReader::new();
-    let frame = first_frame(&mut receive, &mut reader).await?;
+    let frame = read_first_frame(&mut receive, &mut reader).await?;
     match frame.kind {
         kind::HELLO_REPLY => {
-            let reply: HelloReply = decode_body(&frame.body).map_err(transient)?;
-            reply.check(identity.cluster).map_err(denied)?;
+            let reply: HelloReply = decode_body(&frame.body).map_err(transient_dial_error)?;
+            reply.check(identity.cluster).map_err(access_denied_error)?;
             Ok(((send, receive), reader, reply))
         }
         kind::ERROR => {
-            let body: ErrorBody = decode_body(&frame.body).map_err(transient)?;
-            Err(denied(body))
+            let body: ErrorBody = decode_body(&frame.body).map_err(transient_dial_error)?;
+            Err(access_denied_error(body))
         }
-        other => Err(transient(format!(
+        other => Err(transient_dial_error(format!(
             "unexpected message kind {other} in the node's handshake"
         ))),
     }
 }
 
-async fn first_frame(
+async fn read_first_frame(
     receive: &mut RecvStream,
     reader: &mut FrameReader,
 ) -> Result<Frame, DialError> {
     loop {
-        if let Some(frame) = reader.next_frame().map_err(transient)? {
+        if let Some(frame) = reader.next_frame().map_err(transient_dial_error)? {
             return Ok(frame);
         }
         match receive.read_chunk(frame::BODY_BYTES_MAX, true).await {
-            Ok(Some(chunk)) => reader.feed(chunk.bytes),
-            Ok(None) => return Err(transient("the node closed the stream")),
-            Err(why) => return Err(transient(why)),
+            Ok(Some(chunk)) => reader.push_bytes(chunk.bytes),
+            Ok(None) => return Err(transient_dial_error("the node closed the stream")),
+            Err(why) => return Err(transient_dial_error(why)),
         }
     }
 }
@@ -166,13 +168,15 @@ async fn first_frame(
 fn classify_error(why: &ConnectionError) -> DialError {
     match why {
         ConnectionError::TransportError(local) if is_expiry_alert(local.code) => {
-            denied(describe(why))
+            access_denied_error(describe_connection_error(why))
         }
-        ConnectionError::TransportError(local) if is_tls_alert(local.code) => denied(format!(
-            "the server is not a node of this cluster ({}): check nodes, ca and cert in the \
+        ConnectionError::TransportError(local) if is_tls_alert(local.code) => {
+            access_denied_error(format!(
+                "the server is not a node of this cluster ({}): check nodes, ca and cert in the \
              profile",
-            local.reason
-        )),
+                local.reason
+            ))
+        }
         ConnectionError::ConnectionClosed(remote) if is_tls_alert(remote.error_code) => {
             certificate_rejected(format!(
                 "the node rejected the client certificate ({}): check cert and key in the profile",
@@ -182,7 +186,9 @@ fn classify_error(why: &ConnectionError) -> DialError {
         ConnectionError::ApplicationClosed(remote)
             if remote.error_code == quinn::VarInt::from_u32(close::ROLE) =>
         {
-            denied("the certificate has the wrong role: clients need read, write or admin")
+            access_denied_error(
+                "the certificate has the wrong role: clients need read, write or admin",
+            )
         }
         ConnectionError::ApplicationClosed(remote)
             if remote.error_code == quinn::VarInt::from_u32(close::ACCESS_ENDED) =>
@@ -200,6 +206,6 @@ fn classify_error(why: &ConnectionError) -> DialError {
         | ConnectionError::Reset
         | ConnectionError::TimedOut
         | ConnectionError::LocallyClosed
-        | ConnectionError::CidsExhausted => transient(why.to_string()),
+        | ConnectionError::CidsExhausted => transient_dial_error(why.to_string()),
     }
 }

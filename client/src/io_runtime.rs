@@ -43,7 +43,7 @@ impl IoRuntime {
     }
 
     /// Spawns `work` on this runtime, which then owns its sockets and tasks. Dropping the future cancels it.
-    pub(crate) async fn run<T: Send + 'static>(
+    pub(crate) async fn spawn_and_wait<T: Send + 'static>(
         &self,
         work: impl Future<Output = T> + Send + 'static,
     ) -> Result<T, JoinError> {

@@ -35,7 +35,7 @@ impl LatencyEstimator {
     }
 
     /// The expected latency of the next response; zero if unknown.
-    pub(crate) fn expected(self, now: Instant) -> Duration {
+    pub(crate) fn expected_latency(self, now: Instant) -> Duration {
         let Some(at) = self.last_sample_at else {
             return Duration::ZERO;
         };
@@ -79,12 +79,12 @@ mod tests {
     fn latency_estimate_decays_without_samples() {
         let now = Instant::now();
         let mut latency = LatencyEstimator::default();
-        assert_eq!(latency.expected(now), Duration::ZERO);
+        assert_eq!(latency.expected_latency(now), Duration::ZERO);
         latency.record(Duration::from_millis(800), now);
-        assert_eq!(latency.expected(now), Duration::from_millis(800));
+        assert_eq!(latency.expected_latency(now), Duration::from_millis(800));
         let later = now + 3 * HALF_LIFE;
-        assert_eq!(latency.expected(later), Duration::from_millis(100));
+        assert_eq!(latency.expected_latency(later), Duration::from_millis(100));
         let much_later = now + 1000 * HALF_LIFE;
-        assert_eq!(latency.expected(much_later), Duration::ZERO);
+        assert_eq!(latency.expected_latency(much_later), Duration::ZERO);
     }
 }

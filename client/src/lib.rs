@@ -149,29 +149,29 @@
 #![warn(clippy::missing_errors_doc)]
 
 pub mod admin;
-mod attempts;
 mod backpressure;
 pub mod blocking;
 mod bucket;
 mod client;
 mod cluster_clock;
-mod document;
+mod connection_pool;
+mod contexts_and_ids;
 mod error;
-mod failover;
 mod handshake;
-mod ids;
 mod io_runtime;
+mod json_edit;
 mod latency;
+mod long_poll_failover;
 mod node_connection;
-mod node_link;
 mod node_selection;
+mod node_state;
 mod ops;
 mod pending_requests;
-mod pool;
 mod profile;
 #[doc(hidden)]
 pub mod raw;
 mod retry;
+mod retry_loop;
 mod routing_table;
 mod session;
 mod sibling;
@@ -186,13 +186,13 @@ pub use quorate_wire::{BadContentType, Cause, Conflicts, ContentType, ErrorCode,
 pub use crate::{
     bucket::Bucket,
     client::{Client, ClientBuilder},
+    contexts_and_ids::{Context, Cursor, OpId, TextError},
     error::{ConnectError, Error, Outcome, Result, Retry},
-    ids::{Context, Cursor, OpId, TextError},
     ops::{
         batch::{Batch, Operation},
         feed::{Change, Feed, FeedPage, Sink},
         get::{Get, Got, WaitingGet},
-        keys::{KeyPage, Keys},
+        list_keys::{KeyPage, Keys},
         lock::{Lock, LockGuard},
         query::{Item, ItemPage, Query},
         update::Update,

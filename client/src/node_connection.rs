@@ -40,16 +40,16 @@ const SEND_BUFFER_BYTES_MAX: usize = 8 << 20;
 const REQUESTS_MAX: usize = 16_384;
 /// Long polls are sent in groups of this size, with at most two groups not yet read by the node. Otherwise an
 /// ordinary request could queue behind thousands of long polls.
-const LONG_POLL_GROUP: u16 = 64;
+const LONG_POLLS_PER_BATCH: u16 = 64;
 
 /// The maximum number of chunks that one read takes from the QUIC stream.
-const READ_CHUNKS: usize = 32;
+const CHUNKS_PER_READ_MAX: usize = 32;
 /// How many responses to gets the reading task delivers before it yields, so that callers can send new
 /// requests. Otherwise client and nodes would take turns instead of working at the same time.
-const GETS_PER_YIELD: usize = 32;
+const GET_RESPONSES_PER_YIELD: usize = 32;
 /// The maximum number of groups in which the responses from one stream read are delivered. The task
 /// yields between groups, and in a busy program each yield adds delay.
-const DISPATCH_GROUPS_MAX: usize = 4;
+const RESPONSE_BATCHES_PER_READ_MAX: usize = 4;
 /// If requests are outstanding and nothing arrives for this long, the client probes the node.
 const PROBE_AFTER: Duration = Duration::from_millis(200);
 /// A node that sends nothing for this long counts as dead. Even a busy node acknowledges the client's
@@ -131,7 +131,7 @@ impl NodeConnection {
                 },
             }),
             wake_writer: Notify::new(),
-            long_poll_permits: Semaphore::new(usize::from(2 * LONG_POLL_GROUP)),
+            long_poll_permits: Semaphore::new(usize::from(2 * LONG_POLLS_PER_BATCH)),
             unread_long_polls: Semaphore::new(0),
         });
         tracker.spawn(connection.clone().pace_long_polls());
@@ -156,12 +156,12 @@ impl NodeConnection {
     }
 
     pub(crate) fn is_closed(&self) -> bool {
-        self.lock().closed
+        self.lock_state().closed
     }
 
     /// The number of requests in the outgoing buffer; `None` if the connection is closed.
-    pub(crate) fn unsent(&self) -> Option<usize> {
-        let shared = self.lock();
+    pub(crate) fn unsent_request_count(&self) -> Option<usize> {
+        let shared = self.lock_state();
         (!shared.closed).then_some(shared.unsent)
     }
 
@@ -170,7 +170,7 @@ impl NodeConnection {
         let request = request.for_protocol(self.protocol);
         let (sender, receiver) = oneshot::channel();
         let (id, was_empty) = {
-            let mut shared = self.lock();
+            let mut shared = self.lock_state();
             if shared.closed {
                 return Err(SendError::Closed);
             }
@@ -214,14 +214,15 @@ impl NodeConnection {
     async fn pace_long_polls(self: Arc<Self>) {
         while let Ok(group) = self
             .unread_long_polls
-            .acquire_many(LONG_POLL_GROUP.into())
+            .acquire_many(LONG_POLLS_PER_BATCH.into())
             .await
         {
             group.forget();
             if let Ok(mut probe) = self.send(&Request::Ring) {
-                probe.response().await;
+                probe.wait_for_response().await;
             }
-            self.long_poll_permits.add_permits(LONG_POLL_GROUP.into());
+            self.long_poll_permits
+                .add_permits(LONG_POLLS_PER_BATCH.into());
         }
     }
 
@@ -233,7 +234,7 @@ impl NodeConnection {
             && self.min_rtt() > NEARBY_RTT_MARGIN
         {
             if let Ok(mut probe) = self.send(&Request::Ring) {
-                probe.response().await;
+                probe.wait_for_response().await;
             }
             pause += pause / 2;
         }
@@ -241,7 +242,7 @@ impl NodeConnection {
 
     /// Cancels a request whose response is no longer needed: frees its slot and tells the node.
     fn cancel(&self, id: u64) {
-        let mut shared = self.lock();
+        let mut shared = self.lock_state();
         let waited = shared.pending.take(id).is_some();
         if waited && !shared.closed {
             let was_empty = shared.send_buffer.is_empty();
@@ -256,7 +257,7 @@ impl NodeConnection {
     /// Closes the connection and ends all waiting requests.
     pub(crate) fn close(&self, code: u32) {
         let waiting = {
-            let mut shared = self.lock();
+            let mut shared = self.lock_state();
             shared.closed = true;
             shared.send_buffer = BytesMut::new();
             shared.pending.drain()
@@ -274,7 +275,7 @@ impl NodeConnection {
     pub(crate) fn check_liveness(self: &Arc<Self>, now: Instant) {
         let datagrams = self.quic.stats().udp_rx.datagrams;
         let unresponsive_for = {
-            let mut shared = self.lock();
+            let mut shared = self.lock_state();
             if shared.closed {
                 return;
             }
@@ -314,7 +315,7 @@ impl NodeConnection {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, ConnectionState> {
+    fn lock_state(&self) -> MutexGuard<'_, ConnectionState> {
         self.shared.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -322,7 +323,7 @@ impl NodeConnection {
         loop {
             self.wake_writer.notified().await;
             let out = {
-                let mut shared = self.lock();
+                let mut shared = self.lock_state();
                 if shared.closed {
                     return;
                 }
@@ -343,7 +344,7 @@ impl NodeConnection {
         mut reader: FrameReader,
         on_ring_update: impl Fn(&str, &[u8]) + Send + Sync,
     ) {
-        let mut chunks = [const { Bytes::new() }; READ_CHUNKS];
+        let mut chunks = [const { Bytes::new() }; CHUNKS_PER_READ_MAX];
         let mut frames = Vec::new();
         let code = loop {
             loop {
@@ -357,11 +358,11 @@ impl NodeConnection {
                     }
                 }
             }
-            dispatch(self.match_responses(&mut frames, &on_ring_update)).await;
+            deliver_responses(self.match_responses(&mut frames, &on_ring_update)).await;
             match receive.read_chunks(&mut chunks).await {
                 Ok(Some(count)) => {
                     let full = chunks.iter_mut().take(count);
-                    full.for_each(|chunk| reader.feed(std::mem::take(chunk)));
+                    full.for_each(|chunk| reader.push_bytes(std::mem::take(chunk)));
                 }
                 Ok(None) => break close::SHUTDOWN,
                 Err(error) => {
@@ -384,7 +385,7 @@ impl NodeConnection {
         for frame in pushed.filter(|frame| frame.kind == kind::RING_REPLY) {
             on_ring_update(&self.node, &frame.body);
         }
-        let mut shared = self.lock();
+        let mut shared = self.lock_state();
         frames
             .drain(..)
             .filter_map(|frame| Some((shared.pending.take(frame.id)?, frame)))
@@ -397,8 +398,9 @@ type MatchedResponse = (oneshot::Sender<Frame>, Frame);
 
 /// Passes each response to its caller. Yields after each group of gets, so that their callers can send
 /// new requests, and the nodes work meanwhile. Writes would gain nothing, since they wait for disks.
-async fn dispatch(responses: Vec<MatchedResponse>) {
-    let group = GETS_PER_YIELD.max(responses.len().div_ceil(DISPATCH_GROUPS_MAX));
+async fn deliver_responses(responses: Vec<MatchedResponse>) {
+    let group =
+        GET_RESPONSES_PER_YIELD.max(responses.len().div_ceil(RESPONSE_BATCHES_PER_READ_MAX));
     let mut gets = 0;
     for (sender, frame) in responses {
         if gets == group {
@@ -422,7 +424,7 @@ pub(crate) struct PendingResponse {
 
 impl PendingResponse {
     /// Waits for the response; `None` if the connection was lost first. Cancel-safe.
-    pub(crate) async fn response(&mut self) -> Option<Frame> {
+    pub(crate) async fn wait_for_response(&mut self) -> Option<Frame> {
         let response = (&mut self.receiver).await.ok();
         self.is_complete = true;
         response
@@ -446,7 +448,7 @@ mod tests {
 
     use super::*;
 
-    /// Returns the sizes of the groups in which `dispatch` delivers `count` responses of this kind.
+    /// Returns the sizes of the groups in which `deliver_responses` delivers `count` responses of this kind.
     fn dispatch_group_sizes(kind: u16, count: usize) -> Vec<usize> {
         let frame = Frame {
             kind,
@@ -457,7 +459,7 @@ mod tests {
         let (senders, mut callers): (Vec<_>, Vec<_>) =
             (0..count).map(|_| oneshot::channel()).unzip();
         let responses = senders.into_iter().map(|sender| (sender, frame.clone()));
-        let mut dispatching = pin!(dispatch(responses.collect()));
+        let mut dispatching = pin!(deliver_responses(responses.collect()));
         let mut groups = Vec::new();
         loop {
             let state = dispatching
@@ -474,16 +476,16 @@ mod tests {
     #[test]
     fn dispatch_yields_between_groups_of_get_responses() {
         assert_eq!(
-            dispatch_group_sizes(kind::GET_REPLY, GETS_PER_YIELD),
-            [GETS_PER_YIELD]
+            dispatch_group_sizes(kind::GET_REPLY, GET_RESPONSES_PER_YIELD),
+            [GET_RESPONSES_PER_YIELD]
         );
         assert_eq!(
-            dispatch_group_sizes(kind::GET_REPLY, GETS_PER_YIELD + 1),
-            [GETS_PER_YIELD, 1]
+            dispatch_group_sizes(kind::GET_REPLY, GET_RESPONSES_PER_YIELD + 1),
+            [GET_RESPONSES_PER_YIELD, 1]
         );
         assert_eq!(
             dispatch_group_sizes(kind::GET_REPLY, 1_000),
-            [250; DISPATCH_GROUPS_MAX]
+            [250; RESPONSE_BATCHES_PER_READ_MAX]
         );
         assert_eq!(dispatch_group_sizes(kind::WRITE_REPLY, 1_000), [1_000]);
     }

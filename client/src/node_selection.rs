@@ -52,7 +52,7 @@ pub(crate) struct Candidate {
 
 /// How to choose the node for a request among equally healthy candidates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Preference {
+pub(crate) enum SelectionPolicy {
     /// The first candidate in the key's preference list.
     First,
     /// Draw two random candidates, and take the one with the lower expected delay.
@@ -63,10 +63,10 @@ pub(crate) enum Preference {
 }
 
 /// A node counts as degraded if it is slower than the fastest node by this factor.
-const DEGRADED_FACTOR: u32 = 4;
+const DEGRADED_LATENCY_FACTOR: u32 = 4;
 /// To count as degraded, a node must also be slower than the fastest node by at least this time. Smaller
 /// differences are noise.
-const DEGRADED_MARGIN: Duration = Duration::from_millis(10);
+const DEGRADED_LATENCY_MARGIN: Duration = Duration::from_millis(10);
 /// Routing avoids a node whose round-trip time exceeds that of the nearest node by more than this.
 pub(crate) const NEARBY_RTT_MARGIN: Duration = Duration::from_millis(5);
 /// The first replica coordinates a write unless the second would be faster by more than this
@@ -74,7 +74,7 @@ pub(crate) const NEARBY_RTT_MARGIN: Duration = Duration::from_millis(5);
 const WRITE_REROUTE_FACTOR: u64 = 3;
 /// A get prefers a node that already has unsent requests, to share their packets, up to this many
 /// requests. Larger batches would leave other nodes idle.
-const BATCH_MAX: usize = 48;
+const BATCHED_REQUESTS_MAX: usize = 48;
 /// A get does not prefer a node for batching if that node is slower than the fastest by this factor.
 const BATCH_LATENCY_FACTOR: u32 = 2;
 /// A get does not prefer a node for batching if the node's latency exceeds this. Saving packets would
@@ -91,13 +91,13 @@ impl Candidate {
     }
 
     fn is_degraded(&self, fastest: Duration) -> bool {
-        let slow = (fastest * DEGRADED_FACTOR).max(fastest + DEGRADED_MARGIN);
+        let slow = (fastest * DEGRADED_LATENCY_FACTOR).max(fastest + DEGRADED_LATENCY_MARGIN);
         self.unresponsive || slow < self.latency
     }
 
     fn can_join_batch(&self, fastest: Duration) -> bool {
         let latency_max = BATCH_LATENCY_MAX.min(fastest * BATCH_LATENCY_FACTOR);
-        (1..BATCH_MAX).contains(&self.unsent) && self.latency <= latency_max
+        (1..BATCHED_REQUESTS_MAX).contains(&self.unsent) && self.latency <= latency_max
     }
 
     /// Ranks a candidate by its health and by whether it is a replica; the lowest class is the best.
@@ -123,7 +123,7 @@ fn lowest_latency(candidates: &[Candidate]) -> Duration {
         .iter()
         .filter(|one| one.health == LinkHealth::Up && !one.unresponsive && !one.latency.is_zero());
     let fastest = measured.map(|one| one.latency).min();
-    fastest.unwrap_or(Duration::MAX / (2 * DEGRADED_FACTOR))
+    fastest.unwrap_or(Duration::MAX / (2 * DEGRADED_LATENCY_FACTOR))
 }
 
 /// True for a replica that is not down, unresponsive or slow: no other node can rank higher.
@@ -132,7 +132,11 @@ pub(crate) fn is_healthy_replica(candidates: &[Candidate], at: usize) -> bool {
 }
 
 /// Returns the index of the best candidate, or `None` if there is none. `random` supplies 64 random bits.
-pub(crate) fn pick(candidates: &[Candidate], preference: Preference, random: u64) -> Option<usize> {
+pub(crate) fn pick_best_node(
+    candidates: &[Candidate],
+    preference: SelectionPolicy,
+    random: u64,
+) -> Option<usize> {
     let fastest = lowest_latency(candidates);
     let rank = |one: &Candidate| one.rank(fastest);
     let best = candidates.iter().map(rank).min()?;
@@ -143,15 +147,15 @@ pub(crate) fn pick(candidates: &[Candidate], preference: Preference, random: u64
     tied.retain(|at| candidates[*at].min_rtt <= nearest + NEARBY_RTT_MARGIN);
     let cost = |at: &usize| candidates[*at].expected_delay_us();
     match preference {
-        Preference::First => match tied[..] {
+        SelectionPolicy::First => match tied[..] {
             [first, second, ..] if WRITE_REROUTE_FACTOR * cost(&second) < cost(&first) => {
                 Some(second)
             }
             _ => tied.first().copied(),
         },
-        Preference::LowestDelay | Preference::Batched => {
+        SelectionPolicy::LowestDelay | SelectionPolicy::Batched => {
             let can_batch = |at: &usize| candidates[*at].can_join_batch(fastest);
-            if preference == Preference::Batched
+            if preference == SelectionPolicy::Batched
                 && let Some(open) = tied.iter().copied().find(can_batch)
             {
                 return Some(open);
@@ -218,10 +222,10 @@ mod tests {
     }
 
     /// Counts how often routing chooses each candidate in many random draws.
-    fn pick_counts(candidates: &[Candidate], preference: Preference) -> Vec<usize> {
+    fn pick_counts(candidates: &[Candidate], preference: SelectionPolicy) -> Vec<usize> {
         let mut counts = vec![0; candidates.len()];
         for count in 0..3000 {
-            counts[pick(candidates, preference, splitmix64(count)).unwrap()] += 1;
+            counts[pick_best_node(candidates, preference, splitmix64(count)).unwrap()] += 1;
         }
         counts
     }
@@ -233,7 +237,7 @@ mod tests {
             ..replica()
         };
         let nodes = [with_health(replica(), LinkHealth::Down), busy, replica()];
-        assert_eq!(pick_counts(&nodes, Preference::First), [0, 3000, 0]);
+        assert_eq!(pick_counts(&nodes, SelectionPolicy::First), [0, 3000, 0]);
     }
 
     #[test]
@@ -243,7 +247,7 @@ mod tests {
             ..replica()
         };
         assert_eq!(
-            pick_counts(&[busy, replica()], Preference::First),
+            pick_counts(&[busy, replica()], SelectionPolicy::First),
             [0, 3000]
         );
     }
@@ -254,14 +258,14 @@ mod tests {
             in_flight,
             ..replica()
         };
-        let counts = pick_counts(&[busy(3), busy(0), busy(9)], Preference::LowestDelay);
+        let counts = pick_counts(&[busy(3), busy(0), busy(9)], SelectionPolicy::LowestDelay);
         assert_eq!(counts[2], 0);
         assert!(counts[0] > 800 && counts[1] > 1800, "{counts:?}");
     }
 
     #[test]
     fn reads_spread_evenly_over_equal_replicas() {
-        for preference in [Preference::LowestDelay, Preference::Batched] {
+        for preference in [SelectionPolicy::LowestDelay, SelectionPolicy::Batched] {
             let counts = pick_counts(&[replica(); 3], preference);
             assert!(counts.iter().all(|count| (900..1100).contains(count)));
         }
@@ -274,9 +278,9 @@ mod tests {
             unsent,
             ..replica()
         };
-        let joins = |one| pick_counts(&[replica(), one], Preference::Batched) == [0, 3000];
-        assert!(joins(batch(1)) && joins(batch(BATCH_MAX - 1)));
-        assert!(!joins(batch(BATCH_MAX)));
+        let joins = |one| pick_counts(&[replica(), one], SelectionPolicy::Batched) == [0, 3000];
+        assert!(joins(batch(1)) && joins(batch(BATCHED_REQUESTS_MAX - 1)));
+        assert!(!joins(batch(BATCHED_REQUESTS_MAX)));
         let mut far = batch(1);
         far.latency = 3 * MS;
         let mut unresponsive = batch(1);
@@ -289,7 +293,7 @@ mod tests {
         for one in &mut slow {
             one.latency = BATCH_LATENCY_MAX + MS;
         }
-        assert_eq!(pick_counts(&slow, Preference::Batched), [3000, 0]);
+        assert_eq!(pick_counts(&slow, SelectionPolicy::Batched), [3000, 0]);
     }
 
     #[test]
@@ -305,7 +309,7 @@ mod tests {
         // Because of its queue, the near node is expected to take four milliseconds; the far node
         // takes three.
         assert_eq!(
-            pick_counts(&[near, far], Preference::LowestDelay),
+            pick_counts(&[near, far], SelectionPolicy::LowestDelay),
             [0, 3000]
         );
     }
@@ -319,9 +323,9 @@ mod tests {
             ..replica()
         };
         for preference in [
-            Preference::First,
-            Preference::LowestDelay,
-            Preference::Batched,
+            SelectionPolicy::First,
+            SelectionPolicy::LowestDelay,
+            SelectionPolicy::Batched,
         ] {
             let nodes = [at(40, 82), at(40, 0), at(1, 43)];
             assert_eq!(pick_counts(&nodes, preference), [0, 0, 3000]);
@@ -331,7 +335,7 @@ mod tests {
             );
         }
         assert_eq!(
-            pick_counts(&[at(3, 5), at(1, 5)], Preference::First),
+            pick_counts(&[at(3, 5), at(1, 5)], SelectionPolicy::First),
             [3000, 0]
         );
     }
@@ -347,9 +351,9 @@ mod tests {
             ..replica()
         };
         for preference in [
-            Preference::First,
-            Preference::LowestDelay,
-            Preference::Batched,
+            SelectionPolicy::First,
+            SelectionPolicy::LowestDelay,
+            SelectionPolicy::Batched,
         ] {
             for degraded in [slow, unresponsive] {
                 assert_eq!(pick_counts(&[degraded, replica()], preference), [0, 3000]);
@@ -371,19 +375,22 @@ mod tests {
             latency: 9 * MS,
             ..replica()
         };
-        let counts = pick_counts(&[jittery, replica(), replica()], Preference::First);
+        let counts = pick_counts(&[jittery, replica(), replica()], SelectionPolicy::First);
         assert_eq!(counts, [0, 3000, 0]);
         let slow = Candidate {
             latency: 300 * MS,
             ..replica()
         };
-        assert_eq!(pick_counts(&[slow, slow], Preference::First), [3000, 0]);
+        assert_eq!(
+            pick_counts(&[slow, slow], SelectionPolicy::First),
+            [3000, 0]
+        );
     }
 
     #[test]
     fn unconnected_replica_ranks_above_connected_non_replica() {
         let nodes = [non_replica(), with_health(replica(), LinkHealth::Untried)];
-        assert_eq!(pick_counts(&nodes, Preference::First), [0, 3000]);
+        assert_eq!(pick_counts(&nodes, SelectionPolicy::First), [0, 3000]);
     }
 
     #[test]
@@ -393,9 +400,15 @@ mod tests {
             with_health(replica(), LinkHealth::Down),
             with_health(non_replica(), LinkHealth::Untried),
         ];
-        assert_eq!(pick_counts(&nodes, Preference::LowestDelay), [0, 0, 3000]);
-        assert_eq!(pick_counts(&nodes[..2], Preference::LowestDelay), [0, 3000]);
-        assert_eq!(pick(&[], Preference::LowestDelay, 7), None);
+        assert_eq!(
+            pick_counts(&nodes, SelectionPolicy::LowestDelay),
+            [0, 0, 3000]
+        );
+        assert_eq!(
+            pick_counts(&nodes[..2], SelectionPolicy::LowestDelay),
+            [0, 3000]
+        );
+        assert_eq!(pick_best_node(&[], SelectionPolicy::LowestDelay, 7), None);
     }
 
     /// Simulates a queue at each of three nodes, one of which is ten times slower. Routing only
@@ -419,7 +432,8 @@ mod tests {
                 latency: Duration::from_micros(latency[node]),
                 ..replica()
             });
-            let node = pick(&candidates, Preference::LowestDelay, splitmix64(count)).unwrap();
+            let node = pick_best_node(&candidates, SelectionPolicy::LowestDelay, splitmix64(count))
+                .unwrap();
             counts[node] += 1;
             free_at[node] = free_at[node].max(now) + service[node];
             pending[node].push((free_at[node], now));

@@ -10,19 +10,19 @@ use quorate_wire::{
 use tokio::{sync::watch, time::Instant};
 
 use crate::{
-    attempts::{Idempotency, unexpected_response},
     client::Client,
+    contexts_and_ids::OpId,
     error::{Error, Result},
-    ids::OpId,
     ops::{
         batch::send_all,
         feed::Feed,
         get::{Get, WaitingGet},
-        keys::Keys,
+        list_keys::Keys,
         lock::LockGuard,
         query::Query,
         write::{Put, Write},
     },
+    retry_loop::{Idempotency, unexpected_response},
 };
 
 /// Sends a get, and returns the node's raw reply with all conflicts. Fails if they do not fit into a frame.
@@ -37,7 +37,7 @@ pub async fn get(mut get: Get) -> Result<GetReply> {
             return Ok(reply);
         }
         if std::mem::replace(&mut get.request.all_conflicts, true) {
-            return Err(Error::invalid(
+            return Err(Error::invalid_argument(
                 "the conflicts of the document exceed the limit response_bytes; patch or remove the \
                  conflicting fields",
             ));
@@ -96,7 +96,9 @@ pub async fn write_batch(
         writes: writes.collect(),
         timeout_ms: 0,
     });
-    let mut response = client.call(request, Idempotency::AtMostOnce, None).await?;
+    let mut response = client
+        .send_request(request, Idempotency::AtMostOnce, None)
+        .await?;
     if let Response::WriteBatch(reply) = &mut response
         && reply.outcomes.len() == count
     {
@@ -113,7 +115,7 @@ pub fn with_delete_advice(error: Error) -> ErrorBody {
 
 /// Fetches one page of a listing.
 pub async fn keys_page(keys: &Keys) -> Result<KeysReply> {
-    keys.page_raw().await
+    keys.fetch_raw_page().await
 }
 
 /// Ends a key listing at this token, inclusive.
@@ -141,18 +143,18 @@ pub async fn wait(get: WaitingGet) -> Result<Option<GetReply>> {
 
 /// Fetches the next page of a feed.
 pub async fn feed(feed: &mut Feed) -> Result<FeedReply> {
-    feed.next_raw().await
+    feed.fetch_raw_page().await
 }
 
 /// Fetches one page of a query.
 pub async fn query(query: &Query) -> Result<QueryReply> {
-    query.page_raw().await
+    query.fetch_raw_page().await
 }
 
 /// Sends a maintenance request, which must not be `Drain`.
 pub async fn maintenance(client: &Client, request: MaintenanceRequest) -> Result<MaintenanceReply> {
     let response = client
-        .call(request.with_timeout(0), Idempotency::Read, None)
+        .send_request(request.with_timeout(0), Idempotency::Read, None)
         .await?;
     let Response::Maintenance(reply) = response else {
         return Err(unexpected_response(&response).into());
@@ -235,7 +237,9 @@ pub struct RingInfo {
 
 /// Fetches the ring.
 pub async fn ring(client: &Client) -> Result<RingInfo> {
-    let response = client.call(Request::Ring, Idempotency::Read, None).await?;
+    let response = client
+        .send_request(Request::Ring, Idempotency::Read, None)
+        .await?;
     let Response::Ring(reply) = response else {
         return Err(unexpected_response(&response).into());
     };

@@ -51,7 +51,7 @@ pub(crate) enum RetryPolicy {
 }
 
 impl RetryPolicy {
-    pub(crate) const fn of(code: ErrorCode) -> Self {
+    pub(crate) const fn for_error_code(code: ErrorCode) -> Self {
         if matches!(code, ErrorCode::Unavailable | ErrorCode::Internal) {
             Self::FewNodes
         } else if matches!(
@@ -66,7 +66,7 @@ impl RetryPolicy {
 }
 
 /// The size of the retry budget, in retries. It suffices if a node dies with a thousand requests in flight.
-const BUDGET_RETRIES: u64 = 1024;
+const RETRY_BUDGET_CAPACITY: u64 = 1024;
 /// The cost of a retry, in units of the retry budget. A success earns one unit.
 const RETRY_COST: u64 = 5;
 
@@ -76,14 +76,14 @@ pub(crate) struct RetryBudget(AtomicU64);
 
 impl RetryBudget {
     pub(crate) const fn new() -> Self {
-        Self(AtomicU64::new(BUDGET_RETRIES * RETRY_COST))
+        Self(AtomicU64::new(RETRY_BUDGET_CAPACITY * RETRY_COST))
     }
 
     /// Adds a fraction of a retry to the budget, after a successful request.
-    pub(crate) fn deposit(&self) {
+    pub(crate) fn refill_after_success(&self) {
         // Check and add are not atomic, so concurrent calls may slightly overfill the budget. That is
         // harmless.
-        if self.0.load(Ordering::Relaxed) < BUDGET_RETRIES * RETRY_COST {
+        if self.0.load(Ordering::Relaxed) < RETRY_BUDGET_CAPACITY * RETRY_COST {
             self.0.fetch_add(1, Ordering::Relaxed);
         }
     }
@@ -131,12 +131,12 @@ mod tests {
     #[test]
     fn retry_budget_runs_out_and_refills_on_success() {
         let budget = RetryBudget::new();
-        for _ in 0..BUDGET_RETRIES {
+        for _ in 0..RETRY_BUDGET_CAPACITY {
             assert!(budget.try_spend());
         }
         assert!(!budget.try_spend());
         for _ in 0..RETRY_COST {
-            budget.deposit();
+            budget.refill_after_success();
         }
         assert!(budget.try_spend());
         assert!(!budget.try_spend());
@@ -145,9 +145,9 @@ mod tests {
     #[test]
     fn retry_budget_is_capped_at_initial_size() {
         let budget = RetryBudget::new();
-        (0..100).for_each(|_| budget.deposit());
-        let tries = 0..2 * BUDGET_RETRIES;
+        (0..100).for_each(|_| budget.refill_after_success());
+        let tries = 0..2 * RETRY_BUDGET_CAPACITY;
         let spent = tries.take_while(|_| budget.try_spend()).count();
-        assert_eq!(spent as u64, BUDGET_RETRIES);
+        assert_eq!(spent as u64, RETRY_BUDGET_CAPACITY);
     }
 }

@@ -9,11 +9,11 @@ use smallvec::SmallVec;
 use tokio::time::Instant;
 
 use crate::{
-    node_link::NodeLink,
-    node_selection::{Candidate, LinkHealth, Preference, is_healthy_replica, pick},
+    node_selection::{Candidate, LinkHealth, SelectionPolicy, is_healthy_replica, pick_best_node},
+    node_state::NodeLink,
 };
 
-const REPLICAS: usize = GetReply::DEFAULT_REPLICAS as usize;
+const DEFAULT_REPLICA_COUNT: usize = GetReply::DEFAULT_REPLICAS as usize;
 
 /// The nodes that can serve a request.
 #[derive(Clone, Copy, Debug)]
@@ -40,7 +40,7 @@ impl RoutingTable {
     /// Builds the routing table for `ring`. Members whose address is unchanged keep their connection
     /// from `old`.
     pub(crate) fn new(ring: Ring, site: &str, old: Option<&Self>) -> Self {
-        let links = ring.members_in(site).map(|member| {
+        let links = ring.members_in_site(site).map(|member| {
             let existing = old
                 .and_then(|old| old.links.get(&member.id))
                 .filter(|link| link.address == member.address);
@@ -67,7 +67,7 @@ impl RoutingTable {
     }
 
     /// Records how many replicas a bucket has in this site.
-    pub(crate) fn set_replicas(&self, bucket: &str, count: u8) {
+    pub(crate) fn record_replica_count(&self, bucket: &str, count: u8) {
         if self.replica_count(bucket) != count {
             // If a concurrent call overwrites this entry, the next read restores it.
             let mut all = BTreeMap::clone(&self.replica_counts.load());
@@ -77,7 +77,7 @@ impl RoutingTable {
     }
 
     /// Removes all ring members from routing, so that requests go only to the profile's seed addresses.
-    pub(crate) fn clear_links(&mut self) {
+    pub(crate) fn clear_members(&mut self) {
         self.links.clear();
     }
 
@@ -100,47 +100,47 @@ impl RoutingTable {
     }
 
     /// Returns the connection state of the ring member with this name.
-    pub(crate) fn link(&self, name: &str) -> Option<&Arc<NodeLink>> {
-        self.links.get(&NodeId::of_name(name))
+    pub(crate) fn node_link_by_name(&self, name: &str) -> Option<&Arc<NodeLink>> {
+        self.links.get(&NodeId::from_name(name))
     }
 
-    pub(crate) fn links(&self) -> impl Iterator<Item = &Arc<NodeLink>> {
+    pub(crate) fn member_node_links(&self) -> impl Iterator<Item = &Arc<NodeLink>> {
         self.links.values()
     }
 
     /// Chooses the best node for a request among those not in `tried`. The `seeds` (addresses from
     /// the profile) are a last resort.
-    pub(crate) fn choose<'a>(
+    pub(crate) fn choose_node<'a>(
         &'a self,
         seeds: &'a [Arc<NodeLink>],
         route: Route<'_>,
-        preference: Preference,
+        preference: SelectionPolicy,
         tried: &[Arc<NodeLink>],
-        inputs: RoutingInputs,
+        inputs: TimeAndRandomness,
     ) -> Option<&'a Arc<NodeLink>> {
         let mut eligible = Candidates::default();
         let untried = |link: &&Arc<NodeLink>| !tried.iter().any(|tried| Arc::ptr_eq(tried, link));
         match route {
             Route::Key(bucket, key) => {
-                let token = Token::of(self.ring.seed(), bucket, key);
-                let partition = self.ring.partitions().of(token);
+                let token = Token::for_key(self.ring.seed(), bucket, key);
+                let partition = self.ring.partitions().partition_of_token(token);
                 let owners =
                     self.ring
                         .preference_list(&self.site, partition, self.replica_count(bucket));
                 let replicas = owners.iter().filter_map(|id| self.links.get(id));
-                eligible.add(replicas.filter(untried), true, inputs.now);
+                eligible.add_candidates(replicas.filter(untried), true, inputs.now);
                 if let Some(good) = eligible.healthy_replica(preference, inputs.random) {
                     return Some(good);
                 }
                 let others = self.links.iter().filter(|(id, _)| !owners.contains(id));
-                eligible.add(
+                eligible.add_candidates(
                     others.map(|(_, link)| link).filter(untried),
                     false,
                     inputs.now,
                 );
             }
             Route::Any => {
-                eligible.add(self.links().filter(untried), true, inputs.now);
+                eligible.add_candidates(self.member_node_links().filter(untried), true, inputs.now);
             }
         }
         // Seeds (the addresses in the profile) lead to ring members too, so use them only if no
@@ -155,16 +155,16 @@ impl RoutingTable {
             .all(|one| one.health == LinkHealth::Down)
         {
             let seeds = seeds.iter().filter(untried).filter(|seed| !was_tried(seed));
-            eligible.add(seeds, false, inputs.now);
+            eligible.add_candidates(seeds, false, inputs.now);
         }
-        let best = pick(&eligible.candidates, preference, inputs.random)?;
+        let best = pick_best_node(&eligible.candidates, preference, inputs.random)?;
         Some(eligible.links[best])
     }
 }
 
 /// The changing inputs for choosing a node: the current time and a random number.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct RoutingInputs {
+pub(crate) struct TimeAndRandomness {
     pub(crate) now: Instant,
     pub(crate) random: u64,
 }
@@ -172,21 +172,31 @@ pub(crate) struct RoutingInputs {
 /// The nodes collected so far as candidates for a request, each with its connection state.
 #[derive(Default)]
 struct Candidates<'a> {
-    links: SmallVec<[&'a Arc<NodeLink>; REPLICAS]>,
-    candidates: SmallVec<[Candidate; REPLICAS]>,
+    links: SmallVec<[&'a Arc<NodeLink>; DEFAULT_REPLICA_COUNT]>,
+    candidates: SmallVec<[Candidate; DEFAULT_REPLICA_COUNT]>,
 }
 
 impl<'a> Candidates<'a> {
-    fn add(&mut self, links: impl Iterator<Item = &'a Arc<NodeLink>>, replica: bool, now: Instant) {
+    fn add_candidates(
+        &mut self,
+        links: impl Iterator<Item = &'a Arc<NodeLink>>,
+        is_replica: bool,
+        now: Instant,
+    ) {
         for link in links {
             self.links.push(link);
-            self.candidates.push(link.candidate(replica, now));
+            self.candidates
+                .push(link.routing_candidate(is_replica, now));
         }
     }
 
     /// Returns the best candidate so far if it is a healthy replica, since no other node can rank higher.
-    fn healthy_replica(&self, preference: Preference, random: u64) -> Option<&'a Arc<NodeLink>> {
-        let best = pick(&self.candidates, preference, random)?;
+    fn healthy_replica(
+        &self,
+        preference: SelectionPolicy,
+        random: u64,
+    ) -> Option<&'a Arc<NodeLink>> {
+        let best = pick_best_node(&self.candidates, preference, random)?;
         is_healthy_replica(&self.candidates, best).then(|| self.links[best])
     }
 }
@@ -195,7 +205,7 @@ impl<'a> Candidates<'a> {
 mod tests {
     use std::collections::BTreeSet;
 
-    use quorate_ring::{MAIN_SITE, Partitions, Placement};
+    use quorate_ring::{MAIN_SITE, PartitionCount, Placement};
 
     use super::*;
     use crate::node_selection::splitmix64;
@@ -204,11 +214,11 @@ mod tests {
         let members = (1..=count)
             .map(|n| Member::new(&format!("n{n}"), &format!("127.0.0.1:{n}"), "z", 1).unwrap())
             .collect();
-        Ring::initial(members, Partitions::new(64).unwrap(), 7, 3).unwrap()
+        Ring::initial(members, PartitionCount::new(64).unwrap(), 7, 3).unwrap()
     }
 
-    fn inputs(random: u64) -> RoutingInputs {
-        RoutingInputs {
+    fn inputs(random: u64) -> TimeAndRandomness {
+        TimeAndRandomness {
             now: Instant::now(),
             random: splitmix64(random),
         }
@@ -220,11 +230,11 @@ mod tests {
         route: Route<'_>,
     ) -> Vec<String> {
         let mut tried: Vec<Arc<NodeLink>> = Vec::new();
-        let first = Preference::First;
-        while let Some(link) = table.choose(seeds, route, first, &tried, inputs(0)) {
+        let first = SelectionPolicy::First;
+        while let Some(link) = table.choose_node(seeds, route, first, &tried, inputs(0)) {
             tried.push(link.clone());
         }
-        tried.iter().map(|link| link.label()).collect()
+        tried.iter().map(|link| link.display_name()).collect()
     }
 
     #[test]
@@ -232,10 +242,10 @@ mod tests {
         let table = RoutingTable::new(ring(5), MAIN_SITE, None);
         let seeds = [Arc::new(NodeLink::new(None, "seed:1".to_owned()))];
         let order = failover_order(&table, &seeds, Route::Key("b", b"k"));
-        let token = Token::of(7, "b", b"k");
+        let token = Token::for_key(7, "b", b"k");
         let owners = table.ring.owners(token, Placement::new(3)).to_vec();
         for (label, id) in order.iter().zip(&owners) {
-            assert_eq!(*label, table.links[id].label());
+            assert_eq!(*label, table.links[id].display_name());
         }
         assert_eq!(order.len(), 6);
         assert_eq!(order.iter().collect::<BTreeSet<_>>().len(), 6);
@@ -250,10 +260,10 @@ mod tests {
             } else {
                 "us"
             };
-            member.clone().in_site(site).unwrap()
+            member.clone().with_site(site).unwrap()
         };
         let members = ring(6).members().iter().map(link_of).collect();
-        let ring = Ring::initial(members, Partitions::new(64).unwrap(), 7, 3).unwrap();
+        let ring = Ring::initial(members, PartitionCount::new(64).unwrap(), 7, 3).unwrap();
         let table = RoutingTable::new(ring, "us", None);
         for route in [Route::Key("b", b"k"), Route::Any] {
             let mut contacted = failover_order(&table, &[], route);
@@ -267,34 +277,40 @@ mod tests {
         let table = RoutingTable::new(ring(3), MAIN_SITE, None);
         let route = Route::Key("b", b"k");
         let choose = |random| {
-            let link = table.choose(&[], route, Preference::LowestDelay, &[], inputs(random));
+            let link = table.choose_node(
+                &[],
+                route,
+                SelectionPolicy::LowestDelay,
+                &[],
+                inputs(random),
+            );
             link.unwrap().clone()
         };
         let now = Instant::now();
         let requests: Vec<_> = (0..300)
             .map(|random| choose(random).begin_request(now))
             .collect();
-        let in_flight = |link: &Arc<NodeLink>| link.candidate(true, now).in_flight;
+        let in_flight = |link: &Arc<NodeLink>| link.routing_candidate(true, now).in_flight;
         assert!(
             table
-                .links()
+                .member_node_links()
                 .all(|link| (98..=102).contains(&in_flight(link)))
         );
         drop(requests);
-        assert!(table.links().all(|link| in_flight(link) == 0));
+        assert!(table.member_node_links().all(|link| in_flight(link) == 0));
     }
 
     #[test]
     fn member_with_new_address_gets_new_connection() {
         let old = RoutingTable::new(ring(3), MAIN_SITE, None);
         assert!(!old.is_outdated_by(&ring(3)));
-        let n2 = NodeId::of_name("n2");
+        let n2 = NodeId::from_name("n2");
         let moved = ring(3).with_addresses(|node| (node == n2).then_some("127.0.0.1:99"));
         assert!(old.is_outdated_by(&moved));
         let new = RoutingTable::new(moved, MAIN_SITE, Some(&old));
-        let link = |table: &RoutingTable, name| table.link(name).unwrap().clone();
+        let link = |table: &RoutingTable, name| table.node_link_by_name(name).unwrap().clone();
         assert!(Arc::ptr_eq(&link(&old, "n1"), &link(&new, "n1")));
-        assert_eq!(link(&new, "n2").label(), "n2 (127.0.0.1:99)");
+        assert_eq!(link(&new, "n2").display_name(), "n2 (127.0.0.1:99)");
     }
 
     #[test]
@@ -303,10 +319,10 @@ mod tests {
         let new = RoutingTable::new(ring(4), MAIN_SITE, Some(&old));
         for name in ["n1", "n2", "n3"] {
             assert!(Arc::ptr_eq(
-                old.link(name).unwrap(),
-                new.link(name).unwrap()
+                old.node_link_by_name(name).unwrap(),
+                new.node_link_by_name(name).unwrap()
             ));
         }
-        assert!(old.link("n4").is_none() && new.link("n4").is_some());
+        assert!(old.node_link_by_name("n4").is_none() && new.node_link_by_name("n4").is_some());
     }
 }

@@ -19,8 +19,8 @@ use quorate_wire::{ErrorBody, ErrorCode, Limit, SessionToken, WriteReply};
 use self::context_cache::{BucketKey, ContextCache, ObservedContext};
 use crate::{
     client::Client,
+    contexts_and_ids::{Context, OpId, TextError},
     error::Result,
-    ids::{Context, OpId, TextError},
 };
 
 /// Default number of keys that a session remembers.
@@ -96,13 +96,13 @@ impl Session {
     }
 
     pub(crate) fn forget_record(&self, name: &BucketKey) {
-        self.contexts().forget(name);
+        self.lock_context_cache().forget(name);
     }
 
     /// Returns the number of keys that the session remembers.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.contexts().len()
+        self.lock_context_cache().len()
     }
 
     /// Returns true if the session remembers no keys.
@@ -117,7 +117,7 @@ impl Session {
     #[must_use]
     pub fn to_text(&self) -> String {
         let token = SessionToken {
-            keys: self.contexts().export(),
+            keys: self.lock_context_cache().export(),
         };
         let mut out = BytesMut::new();
         token.append_to(&mut out);
@@ -142,18 +142,18 @@ impl Session {
         let bytes = URL_SAFE_NO_PAD.decode(text);
         let bytes = bytes.map_err(|_| TextError::Session)?;
         let token = SessionToken::decode(&bytes).ok_or(TextError::Session)?;
-        self.contexts().import(token.keys);
+        self.lock_context_cache().import(token.keys);
         Ok(())
     }
 
-    fn contexts(&self) -> MutexGuard<'_, ContextCache> {
+    fn lock_context_cache(&self) -> MutexGuard<'_, ContextCache> {
         self.contexts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the causal contexts that this session has seen for a key. The next read must be at
     /// least as new as each of them.
     pub(crate) fn observed_contexts(&self, name: &BucketKey) -> Vec<ObservedContext> {
-        self.contexts().contexts(name)
+        self.lock_context_cache().contexts(name)
     }
 
     /// Records the causal context that a read returned. It replaces `sent`, the contexts that the
@@ -164,7 +164,7 @@ impl Session {
         sent: &[ObservedContext],
         context: Option<&Context>,
     ) -> Result<()> {
-        let read = self.contexts().record_read(name, sent, context);
+        let read = self.lock_context_cache().record_read(name, sent, context);
         read.map_err(|_| {
             let message = "a write of this session is stored only as hints on fallback nodes and \
                  has not reached a replica yet; try again later";
@@ -174,23 +174,24 @@ impl Session {
 
     /// Records that the application never saw the values that this causal context covers, so that the
     /// session's writes do not replace them.
-    pub(crate) fn mark_unread(&self, name: &BucketKey, context: Option<&Bytes>) {
-        self.contexts().mark_unread(name, context);
+    pub(crate) fn mark_context_unseen_by_app(&self, name: &BucketKey, context: Option<&Bytes>) {
+        self.lock_context_cache()
+            .mark_context_unseen_by_app(name, context);
     }
 
     /// Returns false if the session holds so many causal contexts for the key that a read must merge
     /// them before the next write.
     pub(crate) fn can_begin_write(&self, name: &BucketKey) -> bool {
-        self.contexts().can_begin_write(name)
+        self.lock_context_cache().can_begin_write(name)
     }
 
     /// Counts a write to this key as in progress, until the returned guard is dropped.
-    pub(crate) fn begin_write(self, key: BucketKey) -> Result<SessionWrite> {
-        let Ok(context) = self.contexts().register_write(&key) else {
+    pub(crate) fn begin_write(self, key: BucketKey) -> Result<PendingWriteGuard> {
+        let Ok(context) = self.lock_context_cache().register_write(&key) else {
             let message = "this session has too many writes to this key in progress";
             return Err(ErrorBody::overloaded(Limit::SessionContexts, message).into());
         };
-        Ok(SessionWrite {
+        Ok(PendingWriteGuard {
             session: self,
             key,
             context,
@@ -200,21 +201,21 @@ impl Session {
 
 /// A guard for one of the session's writes that is in progress.
 #[derive(Debug)]
-pub(crate) struct SessionWrite {
+pub(crate) struct PendingWriteGuard {
     session: Session,
     key: BucketKey,
     /// The causal context of what the session had seen of the key when the write began.
     context: Option<Context>,
 }
 
-impl SessionWrite {
+impl PendingWriteGuard {
     /// Returns the context to send, unless the caller sets one. All attempts with one operation id get
     /// the same context; otherwise a node would take them for different operations.
-    pub(crate) fn context_for(&self, op_id: Option<OpId>) -> Option<Context> {
+    pub(crate) fn context_for_write(&self, op_id: Option<OpId>) -> Option<Context> {
         match op_id {
             Some(id) => self
                 .session
-                .contexts()
+                .lock_context_cache()
                 .first_attempt_context(id, self.context.clone()),
             None => self.context.clone(),
         }
@@ -228,10 +229,10 @@ impl SessionWrite {
     }
 
     /// Stops later writes from using the key's cached contexts, which do not cover the patch just written.
-    pub(crate) fn mark_all_unread(&self) {
+    pub(crate) fn disable_contexts_for_writes(&self) {
         for observed in self.session.observed_contexts(&self.key) {
             self.session
-                .mark_unread(&self.key, Some(observed.context.as_bytes()));
+                .mark_context_unseen_by_app(&self.key, Some(observed.context.as_bytes()));
         }
     }
 
@@ -245,13 +246,13 @@ impl SessionWrite {
             has_unread_values: unread || reply.unread_context.is_some(),
         };
         self.session
-            .contexts()
+            .lock_context_cache()
             .record_write(&self.key, sent, observed);
     }
 }
 
-impl Drop for SessionWrite {
+impl Drop for PendingWriteGuard {
     fn drop(&mut self) {
-        self.session.contexts().end_write(&self.key);
+        self.session.lock_context_cache().end_write(&self.key);
     }
 }

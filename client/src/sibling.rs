@@ -7,8 +7,8 @@ use quorate_wire::{Conflicts, ContentType, ErrorBody, ErrorCode, Version};
 use serde::de::DeserializeOwned;
 
 use crate::{
+    contexts_and_ids::{Context, OpId},
     error::{Error, Result},
-    ids::{Context, OpId},
 };
 
 /// One live value of a key.
@@ -59,7 +59,7 @@ impl Sibling {
     pub fn json<T: DeserializeOwned>(&self) -> Result<T> {
         serde_json::from_slice(&self.value).map_err(|error| {
             let name = std::any::type_name::<T>();
-            Error::invalid(format!(
+            Error::invalid_argument(format!(
                 "the stored JSON cannot be deserialized as {name}: {error}"
             ))
         })
@@ -67,7 +67,7 @@ impl Sibling {
 }
 
 /// Returns the conflicts of a document, which is its key's only sibling.
-pub(crate) fn conflicts_of(siblings: &[Sibling]) -> &Conflicts {
+pub(crate) fn document_field_conflicts(siblings: &[Sibling]) -> &Conflicts {
     static NONE: Conflicts = Conflicts::new();
     siblings.first().map_or(&NONE, |only| &only.conflicts)
 }

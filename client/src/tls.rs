@@ -113,7 +113,7 @@ pub enum TlsError {
     #[error("the crypto provider does not support QUIC: {0}")]
     Provider(#[from] NoInitialCipherSuite),
     /// The peer's role does not permit the protocol.
-    #[error("a certificate with role {role} may not use the protocol {}", protocol(*alpn))]
+    #[error("a certificate with role {role} may not use the protocol {}", protocol_display_name(*alpn))]
     RoleDoesNotFit {
         /// The role in the peer's certificate.
         role: Role,
@@ -125,7 +125,7 @@ pub enum TlsError {
     Nobody,
 }
 
-fn protocol(alpn: Alpn) -> &'static str {
+fn protocol_display_name(alpn: Alpn) -> &'static str {
     match alpn {
         Alpn::Client => "quorate/1",
         Alpn::Peer => "quorate-peer/1",
@@ -162,9 +162,9 @@ impl Credentials {
     /// If a file is missing or malformed, if other users can read the key, or if the certificate
     /// has no valid identity.
     pub fn load(ca: &Path, certificate: &Path, key: &Path) -> Result<Self, TlsError> {
-        let cas = certificates(ca)?;
-        let chain = certificates(certificate)?;
-        Self::new(cas, chain, private_key(key)?)
+        let cas = read_certificates(ca)?;
+        let chain = read_certificates(certificate)?;
+        Self::new(cas, chain, read_private_key(key)?)
     }
 
     /// Uses a CA, certificate and key that are already in memory.
@@ -289,7 +289,7 @@ pub fn config_without_client_auth(
     let tls = rustls::ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
         .with_protocol_versions(&[&TLS13])?
         .with_no_client_auth()
-        .with_single_cert(certificates(certificate)?, private_key(key)?)?;
+        .with_single_cert(read_certificates(certificate)?, read_private_key(key)?)?;
     Ok(tls)
 }
 
@@ -322,24 +322,24 @@ pub fn peer_identity(connection: &quinn::Connection) -> Result<(Identity, Alpn),
     }
 }
 
-fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
+fn read_pem_file(path: &Path) -> Result<Vec<u8>, TlsError> {
     fs::read(path).map_err(|source| TlsError::Read {
         path: path.to_owned(),
         source,
     })
 }
 
-fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
+fn read_private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
     check_key_permissions(path)?;
-    PrivateKeyDer::from_pem_slice(&read(path)?).map_err(|source| TlsError::Pem {
+    PrivateKeyDer::from_pem_slice(&read_pem_file(path)?).map_err(|source| TlsError::Pem {
         path: path.to_owned(),
         expected: "a private key",
         source,
     })
 }
 
-fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let bytes = read(path)?;
+fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+    let bytes = read_pem_file(path)?;
     let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&bytes).collect();
     certificates
         .and_then(|all| {

@@ -1,9 +1,9 @@
 //! The QUIC transport that clients and nodes share: settings, sockets, endpoint keys and connecting.
 
 mod connect;
+pub(crate) mod connect_failure;
 mod dns;
 mod endpoint;
-pub(crate) mod failure;
 pub(crate) mod settings;
 
 use quinn::Connection;
@@ -11,9 +11,9 @@ use quinn::Connection;
 pub(crate) use self::endpoint::fill_random;
 pub use self::{
     connect::{client_endpoint, connect, connect_any},
+    connect_failure::ConnectFailure,
     dns::{DnsFailure, Resolver},
     endpoint::{EndpointKeys, bind},
-    failure::ConnectFailure,
     settings::{PACKET_BYTES_MAX, client, peer, server},
 };
 
@@ -22,7 +22,7 @@ pub use self::{
 #[must_use]
 pub fn certificate_rejection(connection: &Connection) -> Option<ConnectFailure> {
     let why = connection.close_reason()?;
-    failure::is_rejection(&why).then_some(ConnectFailure::Connection(why))
+    connect_failure::is_certificate_rejection(&why).then_some(ConnectFailure::Connection(why))
 }
 
 /// Codes that tell the peer why a connection was closed.

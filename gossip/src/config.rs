@@ -29,7 +29,7 @@ pub struct Config {
 impl Config {
     /// Timings for nodes on one machine: no network delay, but busy CPUs.
     #[must_use]
-    pub const fn local() -> Self {
+    pub const fn for_localhost() -> Self {
         Self {
             probe_interval: Duration::from_millis(250),
             probe_timeout: Duration::from_millis(120),
@@ -45,7 +45,7 @@ impl Config {
     /// Timings for one data centre: round trips take less than a millisecond; process pauses of a
     /// second are not rare.
     #[must_use]
-    pub const fn lan() -> Self {
+    pub const fn for_lan() -> Self {
         Self {
             probe_interval: Duration::from_millis(500),
             probe_timeout: Duration::from_millis(250),
@@ -60,10 +60,10 @@ impl Config {
 
     /// Timings for the simulator: its runs last a minute, so rare events must happen sooner.
     #[must_use]
-    pub const fn sim() -> Self {
+    pub const fn for_simulator() -> Self {
         Self {
             sync_interval: Duration::from_secs(5),
-            ..Self::lan()
+            ..Self::for_lan()
         }
     }
 }

@@ -72,14 +72,14 @@ pub struct Gossip {
 }
 
 /// The number of probe intervals until the next membership table sync, if the last one got no response.
-const SYNC_RETRY_PROBES: u32 = 2;
+const SYNC_RETRY_PROBE_INTERVALS: u32 = 2;
 
 impl Gossip {
     /// Runs the timers that are due: probes, suspicions and the exchange of membership tables.
     /// Calling it too early does nothing.
     pub fn handle_timeout(&mut self, now: Instant) {
         self.compensate_for_pause(now);
-        self.expire_relays(now);
+        self.expire_relayed_pings(now);
         self.expire_suspects(now);
         self.probe_indirectly(now);
         if self.next_probe <= now {
@@ -88,12 +88,12 @@ impl Gossip {
                 .probe
                 .take()
                 .and_then(|probe| self.on_probe_timeout(now, &probe));
-            if let Some(target) = retry_target.or_else(|| self.next_target()) {
+            if let Some(target) = retry_target.or_else(|| self.next_probe_target()) {
                 self.start_probe(now, target);
             }
         }
         if self.next_sync <= now {
-            self.push_sync_range(now);
+            self.push_membership_range(now);
         }
     }
 
@@ -188,7 +188,7 @@ impl Gossip {
     }
 
     /// Adds a node to the members that this failure detector probes.
-    pub fn add(&mut self, now: Instant, node: NodeId) {
+    pub fn add_member(&mut self, now: Instant, node: NodeId) {
         if node != self.me.node && !self.members.contains_key(&node) {
             self.members.insert(node, MemberEntry::new(now, node));
             self.choose_neighbours();
@@ -217,7 +217,7 @@ impl Gossip {
     }
 
     /// Removes a node from the members that this failure detector probes.
-    pub fn remove(&mut self, node: NodeId) {
+    pub fn remove_member(&mut self, node: NodeId) {
         self.members.remove(&node);
         self.suspects.remove(&node);
         self.down.remove(&node);
@@ -230,7 +230,7 @@ impl Gossip {
 
     /// The state of a member; `None` for an unknown node.
     #[must_use]
-    pub fn state(&self, node: NodeId) -> Option<MemberState> {
+    pub fn member_state(&self, node: NodeId) -> Option<MemberState> {
         if node == self.me.node {
             return Some(MemberState::Up);
         }
@@ -248,7 +248,7 @@ impl Gossip {
     /// Returns how slow this process itself seems to be (its Lifeguard score): zero is healthy,
     /// [`Config::health_score_max`] is the worst.
     #[must_use]
-    pub const fn health_score(&self) -> u32 {
+    pub const fn local_health_score(&self) -> u32 {
         self.health.score()
     }
 

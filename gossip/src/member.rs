@@ -20,7 +20,7 @@ pub enum MemberState {
 
 /// What a gossip message says about one member: one row of the membership table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "UpdateRow", into = "UpdateRow")]
+#[serde(from = "WireMemberUpdate", into = "WireMemberUpdate")]
 pub struct MemberUpdate {
     /// The member.
     pub node: NodeId,
@@ -36,9 +36,9 @@ pub struct MemberUpdate {
 
 /// The wire form of a [`MemberUpdate`]. It omits field names, so that a full probe fits in one datagram.
 #[derive(Serialize, Deserialize)]
-struct UpdateRow(NodeId, NodeUuid, u64, u64, MemberState);
+struct WireMemberUpdate(NodeId, NodeUuid, u64, u64, MemberState);
 
-impl From<MemberUpdate> for UpdateRow {
+impl From<MemberUpdate> for WireMemberUpdate {
     fn from(update: MemberUpdate) -> Self {
         let MemberUpdate {
             node,
@@ -51,8 +51,8 @@ impl From<MemberUpdate> for UpdateRow {
     }
 }
 
-impl From<UpdateRow> for MemberUpdate {
-    fn from(UpdateRow(node, uuid, boot, incarnation, state): UpdateRow) -> Self {
+impl From<WireMemberUpdate> for MemberUpdate {
+    fn from(WireMemberUpdate(node, uuid, boot, incarnation, state): WireMemberUpdate) -> Self {
         Self {
             node,
             uuid,

@@ -26,7 +26,7 @@ fn member_update(node: u64, incarnation: u64, state: MemberState) -> MemberUpdat
 fn detector(node: u64, members: u64) -> Gossip {
     let process = (NodeUuid::new(u128::from(node)), 1);
     let peers = (1..=members).map(NodeId::new);
-    let config = Config::local();
+    let config = Config::for_localhost();
     Gossip::new(
         config,
         NodeId::new(node),
@@ -109,7 +109,7 @@ proptest! {
                     prop_assert_ne!(to, NodeId::new(3));
                 }
             }
-            prop_assert!(detector.health_score() <= Config::local().health_score_max);
+            prop_assert!(detector.local_health_score() <= Config::for_localhost().health_score_max);
             for node in (1..=12).filter(|node| *node != 3) {
                 let update = detector.member(NodeId::new(node)).unwrap().0;
                 let row = (update.incarnation, update.state);

@@ -30,7 +30,7 @@ fn id(at: usize) -> NodeId {
 fn detector(at: usize, count: usize, boot: u64, now: Instant) -> Gossip {
     let process = (NodeUuid::new(at as u128 + 1), boot);
     Gossip::new(
-        Config::local(),
+        Config::for_localhost(),
         id(at),
         process,
         (0..count).map(id),
@@ -99,7 +99,11 @@ impl Cluster {
     }
 
     fn state_seen_by(&self, by: usize, about: usize) -> MemberState {
-        self.nodes[by].as_ref().unwrap().state(id(about)).unwrap()
+        self.nodes[by]
+            .as_ref()
+            .unwrap()
+            .member_state(id(about))
+            .unwrap()
     }
 
     fn all_report_state(&self, about: usize, state: MemberState) -> bool {
@@ -135,12 +139,12 @@ fn all_nodes_measure_round_trip_to_small_remote_site() {
     for node in cluster.nodes[3..].iter_mut().flatten() {
         node.set_remote_site_members((0..3).map(id));
     }
-    cluster.run(Config::local().probe_interval * 12);
+    cluster.run(Config::for_localhost().probe_interval * 12);
     for node in cluster.nodes[3..].iter().flatten() {
         assert!((0..3).all(|at| node.round_trip(id(at)) >= 2 * SITE_DELAY));
     }
     // Once the round trip is measured, most nodes stop probing the small site.
-    cluster.run(Config::local().probe_interval * 40);
+    cluster.run(Config::for_localhost().probe_interval * 40);
     let others = cluster.nodes[3..].iter().flatten();
     assert!(others.filter(|node| node.is_neighbour(id(0))).count() <= 9);
 }

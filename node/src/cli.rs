@@ -7,9 +7,9 @@
 //!
 //! | modules | role |
 //! |---|---|
-//! | `failure`, `files`, `examples`, `terminal` | errors, input and output that all commands share |
-//! | `bulk`, `data`, `maintenance`, `cluster`, `nodes` | one group of commands each, with their arguments |
-//! | `grammar`, `help` | the complete command line, and the help that is generated from it |
+//! | `failure`, `files`, `help_examples`, `terminal` | errors, input and output that all commands share |
+//! | `bulk`, `data`, `maintenance`, `cluster`, `node_setup` | one group of commands each, with their arguments |
+//! | `arguments`, `help` | the complete command line, and the help that is generated from it |
 //! | `dispatch` | connects to the cluster and runs a parsed command |
 //! | `shell` | the interactive prompt |
 //! | `dev` | runs a local cluster, with a shell attached |
@@ -20,18 +20,18 @@
     reason = "the CLI is not simulated, so it may read clocks, start processes and create files"
 )]
 
+mod arguments;
 mod bulk;
 mod cluster;
 mod data;
 mod dev;
 mod dispatch;
-mod examples;
 mod failure;
 mod files;
-mod grammar;
 mod help;
+mod help_examples;
 mod maintenance;
-mod nodes;
+mod node_setup;
 mod shell;
 mod terminal;
 
@@ -43,12 +43,12 @@ use quorate_server::observe::logging;
 #[doc(hidden)]
 pub use self::bulk::files_of_backup;
 use self::{
+    arguments::{Cli, Command, ToolCommand},
     bulk::BulkCommand,
     dispatch::ClusterConnections,
     failure::Failure,
-    grammar::{Cli, Command, ToolCommand},
     help::manual,
-    nodes::NodeCommand,
+    node_setup::NodeCommand,
     terminal::output::{self, Out, OutputFormat, print_failure},
 };
 
@@ -58,12 +58,12 @@ pub fn main() -> u8 {
     if let Some(exit) = data::lock::watchdog::run_if_watchdog() {
         return exit;
     }
-    let parsed = manual::grammar().try_get_matches();
+    let parsed = manual::build_clap_command().try_get_matches();
     match parsed.and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => {
             // clap treats everything after an unknown command as its arguments, so find the output
             // format by hand.
-            let format = match manual::unknown_command(&cli.command) {
+            let format = match manual::unknown_command_error(&cli.command) {
                 Some(_) => format_from_args(env::args_os()),
                 None => cli.output,
             };
@@ -74,7 +74,7 @@ pub fn main() -> u8 {
         Err(error)
             if error.use_stderr() && format_from_args(env::args_os()) == OutputFormat::Json =>
         {
-            print_failure(&output::bad_arguments(&error), OutputFormat::Json)
+            print_failure(&output::usage_failure_from_clap(&error), OutputFormat::Json)
         }
         Err(error) => {
             // clap also reports `--help` and `--version` as errors. These print to stdout and exit with 0.
@@ -105,7 +105,7 @@ fn format_from_args(args: impl Iterator<Item = OsString>) -> OutputFormat {
 }
 
 fn run(cli: Cli) -> Result<u8, Failure> {
-    if let Some(failure) = manual::unknown_command(&cli.command) {
+    if let Some(failure) = manual::unknown_command_error(&cli.command) {
         return Err(failure);
     }
     let format = cli.output;
@@ -130,7 +130,9 @@ fn run(cli: Cli) -> Result<u8, Failure> {
         Cli {
             command: Command::Bulk(BulkCommand::Backup(backup)),
             ..
-        } if backup.is_local() => return backup.inspect(&mut Out::stdout(format)),
+        } if backup.needs_no_cluster() => {
+            return backup.run_verify_or_show(&mut Out::stdout(format));
+        }
         cli => cli,
     };
     if cli.verbose {

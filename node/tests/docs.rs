@@ -15,7 +15,7 @@ use std::{
 
 use bytes::{Bytes, BytesMut};
 use quorate_core::message::wire;
-use quorate_ring::{Member, NodeId, Partition, Partitions, Placement, Ring, Token};
+use quorate_ring::{Member, NodeId, Partition, PartitionCount, Placement, Ring, Token};
 use quorate_wire::{
     Frame, FrameReader, Hello, HelloReply, Request, Response, decode_body, frame, frame::kind,
 };
@@ -90,7 +90,7 @@ fn reencode(frame: &Frame) -> Bytes {
         kind::CANCEL => frame::append_cancel(&mut out, frame.id),
         kind::PEER_MESSAGE => {
             let message = wire::decode_frame(frame).unwrap();
-            wire::append(&message, &mut out).unwrap();
+            wire::append_frame(&message, &mut out).unwrap();
         }
         number => match Request::decode(number, &frame.body) {
             Ok(request) => request.append_to(&mut out, frame.id).unwrap(),
@@ -111,7 +111,7 @@ fn documented_frames_match_encoder_and_golden_bytes() {
     let mut kinds = Vec::new();
     for bytes in &vectors {
         let mut reader = FrameReader::new();
-        reader.feed(Bytes::copy_from_slice(bytes));
+        reader.push_bytes(Bytes::copy_from_slice(bytes));
         let frame = reader.next_frame().unwrap();
         let frame = frame.unwrap_or_else(|| panic!("not a whole frame: {}", hex(bytes)));
         assert!(reader.is_at_boundary(), "kind {}", frame.kind);
@@ -153,15 +153,15 @@ fn table_rows(heading: &str) -> Vec<Vec<String>> {
 #[test]
 fn documented_tokens_and_node_ids_match_code() {
     for row in table_rows("| seed | bucket | key | token | of 256 |") {
-        let token = Token::of(row[0].parse().unwrap(), &row[1], row[2].as_bytes());
-        let partition = Partitions::new(256).unwrap().of(token);
+        let token = Token::for_key(row[0].parse().unwrap(), &row[1], row[2].as_bytes());
+        let partition = PartitionCount::new(256).unwrap().partition_of_token(token);
         assert_eq!(
             [&row[3], &row[4]],
             [&token.to_string(), &partition.0.to_string()]
         );
     }
     for row in table_rows("| name | id |") {
-        assert_eq!(row[1], NodeId::of_name(&row[0]).to_string());
+        assert_eq!(row[1], NodeId::from_name(&row[0]).to_string());
     }
 }
 
@@ -170,7 +170,7 @@ fn documented_ring_encoding_matches_code() {
     let member =
         |n: u8| Member::new(&format!("n{n}"), &format!("10.0.0.{n}:7400"), "default", 1).unwrap();
     let members = vec![member(1), member(2), member(3)];
-    let ring = Ring::initial(members, Partitions::new(8).unwrap(), 42, 2).unwrap();
+    let ring = Ring::initial(members, PartitionCount::new(8).unwrap(), 42, 2).unwrap();
     let documented = code_blocks(PROTOCOL_DOCS, "```text\n")
         .into_iter()
         .filter_map(parse_hex_dump);

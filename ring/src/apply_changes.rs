@@ -9,7 +9,7 @@ use crate::{
     cluster_config::ClusterConfig,
     ids::NodeId,
     member::{Member, check_name},
-    partition::Partitions,
+    partition::PartitionCount,
     placement::{Placement, PlacementRule, SiteCounts},
     ring::{Ring, RingError},
     staged_changes::{Change, StagedChanges, Target},
@@ -99,7 +99,7 @@ impl AppliedChanges {
             if let Change::Bucket(name, target) = change
                 && let Some(&from) = applied.buckets.0.get(name)
             {
-                let rule = applied.rule_for(target)?;
+                let rule = applied.placement_rule_for(target)?;
                 let group = (from, format!("{} {}", rule.name, rule.counts));
                 groups
                     .entry(group)
@@ -111,15 +111,15 @@ impl AppliedChanges {
         for ((from, _), (rule, names)) in groups {
             applied.change_placement(from, rule, &names)?;
         }
-        applied.check_sites()?;
-        applied.drop_unused_rules();
+        applied.check_used_sites_keep_members()?;
+        applied.drop_unused_placement_rules();
         Ok(applied)
     }
 
-    fn check_counts(&self, counts: &SiteCounts) -> Result<(), PlanError> {
+    fn check_replica_counts(&self, counts: &SiteCounts) -> Result<(), PlanError> {
         let limit = self.ring.replicas_limit();
         for (site, count) in counts.iter() {
-            let nodes = self.ring.members_in(site).count();
+            let nodes = self.ring.members_in_site(site).count();
             let scope = if self.ring.has_several_sites() {
                 format!("site {site}")
             } else {
@@ -141,7 +141,7 @@ impl AppliedChanges {
         Ok(())
     }
 
-    fn free_placement_id(&self) -> Result<Placement, PlanError> {
+    fn find_unused_placement_id(&self) -> Result<Placement, PlanError> {
         let is_free =
             |id: &Placement| !self.ring.rules.contains_key(id) && !self.old.rules.contains_key(id);
         let full = || {
@@ -154,13 +154,15 @@ impl AppliedChanges {
 
     fn define_placement(&mut self, name: &str, counts: &SiteCounts) -> Result<(), PlanError> {
         check_name(name).map_err(|error| PlanError::InvalidSetting(error.to_string()))?;
-        self.check_counts(counts)?;
-        if self.ring.placement(name).is_none() {
+        self.check_replica_counts(counts)?;
+        if self.ring.placement_by_name(name).is_none() {
             let rule = PlacementRule {
                 name: name.to_owned(),
                 counts: counts.clone(),
             };
-            self.ring.rules.insert(self.free_placement_id()?, rule);
+            self.ring
+                .rules
+                .insert(self.find_unused_placement_id()?, rule);
         }
         for rule in self
             .ring
@@ -173,12 +175,12 @@ impl AppliedChanges {
         Ok(())
     }
 
-    fn rule_for(&self, target: &Target) -> Result<PlacementRule, PlanError> {
+    fn placement_rule_for(&self, target: &Target) -> Result<PlacementRule, PlanError> {
         let rule = match target {
             Target::Placement(name) => {
                 let rule = self
                     .ring
-                    .placement(name)
+                    .placement_by_name(name)
                     .map(|id| self.ring.rules[&id].clone());
                 let advice = "define it with `quorate ring stage placement`";
                 rule.ok_or_else(|| format!("there is no placement {name:?}; {advice}"))
@@ -193,7 +195,7 @@ impl AppliedChanges {
             }),
         };
         let rule = rule.map_err(PlanError::InvalidSetting)?;
-        self.check_counts(&rule.counts)?;
+        self.check_replica_counts(&rule.counts)?;
         Ok(rule)
     }
 
@@ -204,7 +206,7 @@ impl AppliedChanges {
         rule: PlacementRule,
         names: &[&String],
     ) -> Result<(), PlanError> {
-        let plain = from.plain().map(|n| PlacementRule {
+        let plain = from.as_replication_factor().map(|n| PlacementRule {
             name: String::new(),
             counts: SiteCounts::single_site(self.old.home_site(), n),
         });
@@ -217,7 +219,7 @@ impl AppliedChanges {
         }
         let is_shared = self.buckets.0.values().filter(|id| **id == from).count() > names.len();
         let id = if is_shared || plain.is_some() {
-            self.free_placement_id()?
+            self.find_unused_placement_id()?
         } else {
             from
         };
@@ -225,11 +227,11 @@ impl AppliedChanges {
         self.ring.rules.insert(id, rule);
         // Keep the previous named placement defined, so that operators can still refer to it.
         if let Some(former_rule) = present.filter(|former_rule| {
-            !former_rule.name.is_empty() && self.ring.placement(&former_rule.name).is_none()
+            !former_rule.name.is_empty() && self.ring.placement_by_name(&former_rule.name).is_none()
         }) {
             self.ring
                 .rules
-                .insert(self.free_placement_id()?, former_rule);
+                .insert(self.find_unused_placement_id()?, former_rule);
         }
         self.buckets
             .0
@@ -238,16 +240,16 @@ impl AppliedChanges {
     }
 
     /// Fails if the changes remove the last member of a site in which a bucket has replicas.
-    fn check_sites(&self) -> Result<(), PlanError> {
+    fn check_used_sites_keep_members(&self) -> Result<(), PlanError> {
         for (bucket, placement) in &self.buckets.0 {
-            let ring = if placement.plain().is_some() {
+            let ring = if placement.as_replication_factor().is_some() {
                 &self.old
             } else {
                 &self.ring
             };
             if let Some((site, _)) = ring
-                .site_counts(*placement)
-                .find(|(site, _)| self.ring.table(site).is_none())
+                .replicas_per_site(*placement)
+                .find(|(site, _)| self.ring.site_preference_lists(site).is_none())
             {
                 return Err(PlanError::InvalidSetting(format!(
                     "site {site} would have no member, but bucket {bucket:?} has replicas there. \
@@ -259,14 +261,15 @@ impl AppliedChanges {
     }
 
     /// Removes deleted sites from all placement rules, and drops unused rules unless they define a name.
-    fn drop_unused_rules(&mut self) {
+    fn drop_unused_placement_rules(&mut self) {
         let used = self.buckets.placements_in_use();
         let before = self.ring.clone();
         self.ring.rules.retain(|id, rule| {
             rule.counts
                 .0
-                .retain(|(site, _)| before.table(site).is_some());
-            let is_named = before.placement(&rule.name) == Some(*id) && !rule.counts.0.is_empty();
+                .retain(|(site, _)| before.site_preference_lists(site).is_some());
+            let is_named =
+                before.placement_by_name(&rule.name) == Some(*id) && !rule.counts.0.is_empty();
             is_named || used.contains(id)
         });
     }
@@ -274,7 +277,7 @@ impl AppliedChanges {
 
 fn with_zone_and_weight(member: &Member, zone: &str, weight: u32) -> Result<Member, PlanError> {
     let changed = Member::new(&member.name, &member.address, zone, weight);
-    let changed = changed.and_then(|changed| changed.in_site(&member.site));
+    let changed = changed.and_then(|changed| changed.with_site(&member.site));
     changed.map_err(|error| PlanError::InvalidSetting(error.to_string()))
 }
 
@@ -308,8 +311,8 @@ fn apply_member_changes(
             Change::Leave(name) => {
                 members.remove(find(&members, name)?);
             }
-            Change::Remove(name) if has_left(NodeId::of_name(name)) => {
-                dead.push(NodeId::of_name(name));
+            Change::Remove(name) if has_left(NodeId::from_name(name)) => {
+                dead.push(NodeId::from_name(name));
             }
             Change::Remove(name) => dead.push(members.remove(find(&members, name)?).id),
             Change::Replace(name, member) => {
@@ -334,8 +337,8 @@ fn apply_member_changes(
             }
             Change::Placement(..) | Change::Bucket(..) => {}
             Change::Resize(count) => {
-                base = Partitions::new(*count)
-                    .and_then(|partitions| base.resized(partitions))
+                base = PartitionCount::new(*count)
+                    .and_then(|partitions| base.with_partition_count(partitions))
                     .ok_or(PlanError::Partitions(*count))?;
             }
         }
@@ -345,5 +348,8 @@ fn apply_member_changes(
     if let Some(member) = members.iter().find(|member| dead.contains(&member.id)) {
         return Err(PlanError::DeadMember(member.name.clone()));
     }
-    Ok((base.successor_with(members, &replacements)?, dead))
+    Ok((
+        base.next_ring_with_replacements(members, &replacements)?,
+        dead,
+    ))
 }

@@ -10,8 +10,8 @@
 use std::{collections::BTreeMap, io::Cursor};
 
 use crate::{
-    cluster_version::{ClusterVersion, NotFinalized},
-    codec::{RingDecodeError, put_text, take, take_text},
+    cluster_version::{ClusterVersion, UpgradeNotFinalized},
+    codec::{RingDecodeError, put_text, take_array, take_text},
     ids::{NodeId, NodeUuid, RingEpoch},
     member::Member,
     ring::{MEMBERS_MAX, Ring},
@@ -87,7 +87,7 @@ pub struct Voter {
 
 /// A record of the data directories and placements that have been removed from one site.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct SiteHistory {
+pub struct SiteRemovalHistory {
     /// How many data directories no longer serve reads, because they were lost or their node was removed.
     pub retired_directories: u64,
     /// The last epoch in which the site was removed from a placement; zero if it never was.
@@ -123,7 +123,7 @@ pub struct ClusterConfig {
     pub removed: Vec<NodeId>,
     /// The removals in each site so far. Change feeds use them to detect removals that happened while a
     /// consumer was disconnected.
-    pub history: BTreeMap<String, SiteHistory>,
+    pub history: BTreeMap<String, SiteRemovalHistory>,
     /// A human-readable description of the change, including who forced it, if it was forced.
     pub note: String,
     /// The cluster's buckets, encoded by the node; empty until the first change of a bucket.
@@ -166,9 +166,9 @@ impl ClusterConfig {
     /// # Errors
     ///
     /// If it is too old, unless this is the [initial](Self::initial) configuration.
-    pub fn check_version(&self) -> Result<(), NotFinalized> {
+    pub fn check_version(&self) -> Result<(), UpgradeNotFinalized> {
         if self.previous_hash != 0 && self.version < ClusterVersion::OLDEST {
-            return Err(NotFinalized);
+            return Err(UpgradeNotFinalized);
         }
         Ok(())
     }
@@ -183,7 +183,7 @@ impl ClusterConfig {
         uuid: impl Fn(NodeId) -> NodeUuid,
     ) -> Self {
         let old = self.ring.clone();
-        let voters_of = |ring| voters(ring, &dead, |node| self.next_directory(node, &uuid));
+        let voters_of = |ring| voters(ring, &dead, |node| self.next_data_dir_id(node, &uuid));
         let mut joining_or_leaving = [voters_of(&old), voters_of(&ring)].concat();
         joining_or_leaving
             .retain(|voter| old.member(voter.node).is_none() || ring.member(voter.node).is_none());
@@ -195,16 +195,16 @@ impl ClusterConfig {
             ring,
             old_ring: Some(old),
             dead,
-            ..self.next(Phase::Moving, note)
+            ..self.next_epoch_config(Phase::Moving, note)
         })
     }
 
     /// Returns the next configuration of a ring change after all data has moved: phase `Switched`.
     #[must_use]
-    pub fn switch_reads(&self, uuid: impl Fn(NodeId) -> NodeUuid) -> Self {
-        let next = self.next(Phase::Switched, self.note.clone());
+    pub fn switch_reads_to_new_ring(&self, uuid: impl Fn(NodeId) -> NodeUuid) -> Self {
+        let next = self.next_epoch_config(Phase::Switched, self.note.clone());
         let voters = voters(&next.ring, &next.dead, |node| {
-            self.next_directory(node, &uuid)
+            self.next_data_dir_id(node, &uuid)
         });
         self.record_departures(Self { voters, ..next })
     }
@@ -212,8 +212,8 @@ impl ClusterConfig {
     /// Returns the configuration that completes a ring change, after which only the new ring is used.
     #[must_use]
     pub fn complete_change(&self, uuid: impl Fn(NodeId) -> NodeUuid) -> Self {
-        let next = self.next(Phase::Stable, self.note.clone());
-        let voters = voters(&next.ring, &[], |node| self.next_directory(node, &uuid));
+        let next = self.next_epoch_config(Phase::Stable, self.note.clone());
+        let voters = voters(&next.ring, &[], |node| self.next_data_dir_id(node, &uuid));
         self.record_departures(Self { voters, ..next })
     }
 
@@ -225,9 +225,9 @@ impl ClusterConfig {
             .old_ring
             .clone()
             .filter(|_| self.phase == Phase::Moving)?;
-        let next = self.next(Phase::Stable, format!("{}; aborted", self.note));
+        let next = self.next_epoch_config(Phase::Stable, format!("{}; aborted", self.note));
         Some(self.record_departures(Self {
-            voters: voters(&old, &[], |node| self.next_directory(node, &uuid)),
+            voters: voters(&old, &[], |node| self.next_data_dir_id(node, &uuid)),
             old_ring: Some(next.ring.clone()),
             ring: old,
             dead: Vec::new(),
@@ -238,7 +238,7 @@ impl ClusterConfig {
     /// Returns the stable configuration with the ring that serves reads now. That aborts a ring
     /// change in phase `Moving`, and completes it in phase `Switched`.
     #[must_use]
-    pub fn end_change(&self, uuid: impl Fn(NodeId) -> NodeUuid) -> Self {
+    pub fn abort_or_complete_change(&self, uuid: impl Fn(NodeId) -> NodeUuid) -> Self {
         match self.phase {
             Phase::Switched => self.complete_change(uuid),
             Phase::Stable | Phase::Moving => {
@@ -251,8 +251,8 @@ impl ClusterConfig {
     /// they are rebuilt. Requests from older epochs must then be repeated, because their quorums may
     /// include these members.
     #[must_use]
-    pub fn with_suspended(&self, nodes: &[NodeId], note: String) -> Self {
-        let mut next = self.next(self.phase, note);
+    pub fn with_suspended_members(&self, nodes: &[NodeId], note: String) -> Self {
+        let mut next = self.next_epoch_config(self.phase, note);
         next.base_epoch = next.epoch;
         for voter in &mut next.voters {
             if nodes.contains(&voter.node) {
@@ -264,8 +264,8 @@ impl ClusterConfig {
 
     /// Returns the next configuration, which records the id of each given member's data directory.
     #[must_use]
-    pub fn with_directories(&self, directories: &[Voter], note: String) -> Self {
-        let mut next = self.next(self.phase, note);
+    pub fn with_data_dir_ids(&self, directories: &[Voter], note: String) -> Self {
+        let mut next = self.next_epoch_config(self.phase, note);
         for voter in next.voters.iter_mut().chain(&mut next.joining_or_leaving) {
             if let Some(registered) = directories
                 .iter()
@@ -282,16 +282,16 @@ impl ClusterConfig {
     pub fn with_buckets(&self, buckets: Vec<u8>, note: String) -> Self {
         Self {
             buckets,
-            ..self.next(self.phase, note)
+            ..self.next_epoch_config(self.phase, note)
         }
     }
 
     /// Returns the next configuration, with new encoded access rules. A running ring change continues.
     #[must_use]
-    pub fn with_access(&self, access: Vec<u8>) -> Self {
+    pub fn with_access_rules(&self, access: Vec<u8>) -> Self {
         Self {
             access,
-            ..self.next(self.phase, self.note.clone())
+            ..self.next_epoch_config(self.phase, self.note.clone())
         }
     }
 
@@ -300,13 +300,13 @@ impl ClusterConfig {
     pub fn with_version(&self, version: ClusterVersion) -> Self {
         Self {
             version: version.max(self.version),
-            ..self.next(self.phase, self.note.clone())
+            ..self.next_epoch_config(self.phase, self.note.clone())
         }
     }
 
     /// Returns the id of the data directory registered for a member; `None` if the member does not vote.
     #[must_use]
-    pub fn directory(&self, node: NodeId) -> Option<NodeUuid> {
+    pub fn member_data_dir_id(&self, node: NodeId) -> Option<NodeUuid> {
         let voter = self.voters.iter().find(|voter| voter.node == node);
         voter.map(|voter| voter.uuid)
     }
@@ -314,7 +314,7 @@ impl ClusterConfig {
     /// Returns the id of the data directory with which a member takes part in Paxos on keys of strong
     /// buckets. Covers joining and leaving members too.
     #[must_use]
-    pub fn strong_directory(&self, node: NodeId) -> Option<NodeUuid> {
+    pub fn data_dir_id_for_strong_keys(&self, node: NodeId) -> Option<NodeUuid> {
         let mut all = self.voters.iter().chain(&self.joining_or_leaving);
         all.find(|voter| voter.node == node).map(|voter| voter.uuid)
     }
@@ -322,14 +322,15 @@ impl ClusterConfig {
     /// True if the member has lost its data and is being rebuilt, so that its earlier
     /// acknowledgements do not count.
     #[must_use]
-    pub fn is_suspended(&self, node: NodeId) -> bool {
-        self.directory(node) == Some(NodeUuid::NONE)
+    pub fn is_suspended_for_rebuild(&self, node: NodeId) -> bool {
+        self.member_data_dir_id(node) == Some(NodeUuid::NONE)
     }
 
     /// Returns the id of a member's data directory for the next configuration. A registered id
     /// stays, since only a rebuild may change it. A member without an id gets `uuid(node)`.
-    fn next_directory(&self, node: NodeId, uuid: &impl Fn(NodeId) -> NodeUuid) -> NodeUuid {
-        self.strong_directory(node).unwrap_or_else(|| uuid(node))
+    fn next_data_dir_id(&self, node: NodeId, uuid: &impl Fn(NodeId) -> NodeUuid) -> NodeUuid {
+        self.data_dir_id_for_strong_keys(node)
+            .unwrap_or_else(|| uuid(node))
     }
 
     /// Updates `removed` and `history` in `next` with the differences from this configuration: newly dead
@@ -341,7 +342,7 @@ impl ClusterConfig {
             .retain(|node| next.ring.member(*node).is_none());
         let excess = next.removed.len().saturating_sub(MEMBERS_MAX);
         next.removed.drain(..excess);
-        let is_retired = |voter: &&Voter| match (voter.uuid, next.directory(voter.node)) {
+        let is_retired = |voter: &&Voter| match (voter.uuid, next.member_data_dir_id(voter.node)) {
             (NodeUuid::NONE, _) => false,
             (_, None | Some(NodeUuid::NONE)) => true,
             (before, Some(after)) => before != after && before != NodeUuid::ANY,
@@ -361,9 +362,9 @@ impl ClusterConfig {
         if let (Phase::Moving, Phase::Switched, Some(old)) =
             (self.phase, next.phase, &self.old_ring)
         {
-            for (id, after) in self.ring.rules() {
+            for (id, after) in self.ring.placement_rules() {
                 for (site, _) in old
-                    .site_counts(*id)
+                    .replicas_per_site(*id)
                     .filter(|(site, _)| after.counts.in_site(site) == 0)
                 {
                     next.history
@@ -376,7 +377,7 @@ impl ClusterConfig {
         next
     }
 
-    fn next(&self, phase: Phase, mut note: String) -> Self {
+    fn next_epoch_config(&self, phase: Phase, mut note: String) -> Self {
         while note.len() > NOTE_BYTES_MAX {
             note.pop();
         }
@@ -398,7 +399,7 @@ impl ClusterConfig {
 
     /// Returns how many data directories of a site, or of all sites, have ever stopped serving reads.
     #[must_use]
-    pub fn retired_directories(&self, site: Option<&str>) -> u64 {
+    pub fn retired_data_dir_count(&self, site: Option<&str>) -> u64 {
         let sites = self
             .history
             .iter()
@@ -408,10 +409,10 @@ impl ClusterConfig {
 
     /// Returns the ring that serves reads, with the epoch of this configuration.
     #[must_use]
-    pub fn read_ring(&self) -> Ring {
+    pub fn ring_for_reads(&self) -> Ring {
         match (self.phase, &self.old_ring) {
-            (Phase::Moving, Some(old)) => old.at_epoch(self.epoch),
-            _ => self.ring.at_epoch(self.epoch),
+            (Phase::Moving, Some(old)) => old.with_epoch(self.epoch),
+            _ => self.ring.with_epoch(self.epoch),
         }
     }
 
@@ -421,8 +422,8 @@ impl ClusterConfig {
         let old = self.old_ring.as_ref()?;
         match self.phase {
             Phase::Stable => None,
-            Phase::Moving => Some(self.ring.at_epoch(self.epoch)),
-            Phase::Switched => Some(old.at_epoch(self.epoch)),
+            Phase::Moving => Some(self.ring.with_epoch(self.epoch)),
+            Phase::Switched => Some(old.with_epoch(self.epoch)),
         }
     }
 
@@ -487,7 +488,7 @@ impl ClusterConfig {
     /// True if `node`, running on the data directory `uuid`, may vote on the next epoch.
     #[must_use]
     pub fn may_vote(&self, node: NodeId, uuid: NodeUuid) -> bool {
-        let registered = self.directory(node);
+        let registered = self.member_data_dir_id(node);
         registered.is_some_and(|registered| registered == uuid || registered == NodeUuid::ANY)
     }
 
@@ -556,27 +557,27 @@ impl ClusterConfig {
     /// If the bytes are corrupt or of another format.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, RingDecodeError> {
         let mut rest = bytes;
-        if &take::<4>(&mut rest)? != MAGIC {
+        if &take_array::<4>(&mut rest)? != MAGIC {
             return Err(RingDecodeError::Corrupt);
         }
-        let version = take_version(&mut rest)?;
-        let epoch = RingEpoch::new(u64::from_le_bytes(take(&mut rest)?));
-        let previous_hash = u128::from_le_bytes(take(&mut rest)?);
-        let [phase] = take::<1>(&mut rest)?;
+        let version = decode_format_and_version(&mut rest)?;
+        let epoch = RingEpoch::new(u64::from_le_bytes(take_array(&mut rest)?));
+        let previous_hash = u128::from_le_bytes(take_array(&mut rest)?);
+        let [phase] = take_array::<1>(&mut rest)?;
         let phase = [Phase::Stable, Phase::Moving, Phase::Switched]
             .into_iter()
             .find(|known| *known as u8 == phase)
             .ok_or(RingDecodeError::Corrupt)?;
-        let base_epoch = RingEpoch::new(u64::from_le_bytes(take(&mut rest)?));
-        let ring = Ring::from_bytes(take_block(&mut rest)?)?;
-        let old_ring = take_block(&mut rest)?;
+        let base_epoch = RingEpoch::new(u64::from_le_bytes(take_array(&mut rest)?));
+        let ring = Ring::from_bytes(take_length_prefixed(&mut rest)?)?;
+        let old_ring = take_length_prefixed(&mut rest)?;
         let old_ring = (!old_ring.is_empty())
             .then(|| Ring::from_bytes(old_ring))
             .transpose()?;
-        let text =
-            std::str::from_utf8(take_block(&mut rest)?).map_err(|_| RingDecodeError::Corrupt)?;
-        let buckets = take_block(&mut rest)?;
-        let access = take_block(&mut rest)?;
+        let text = std::str::from_utf8(take_length_prefixed(&mut rest)?)
+            .map_err(|_| RingDecodeError::Corrupt)?;
+        let buckets = take_length_prefixed(&mut rest)?;
+        let access = take_length_prefixed(&mut rest)?;
         let voters = take_voters(&mut rest, MEMBERS_MAX)?;
         let dead = take_nodes(&mut rest)?;
         let removed = take_nodes(&mut rest)?;
@@ -584,12 +585,12 @@ impl ClusterConfig {
         let mut history = BTreeMap::new();
         for _ in 0..take_count(&mut rest, usize::MAX)? {
             let site = take_text(&mut rest)?;
-            let retired = u64::from_le_bytes(take(&mut rest)?);
-            let vacated_epoch = RingEpoch::new(u64::from_le_bytes(take(&mut rest)?));
+            let retired_directories = u64::from_le_bytes(take_array(&mut rest)?);
+            let vacated_epoch = RingEpoch::new(u64::from_le_bytes(take_array(&mut rest)?));
             history.insert(
                 site.to_owned(),
-                SiteHistory {
-                    retired_directories: retired,
+                SiteRemovalHistory {
+                    retired_directories,
                     vacated_epoch,
                 },
             );
@@ -630,10 +631,10 @@ impl ClusterConfig {
 }
 
 /// Reads the format of a configuration and its cluster version.
-fn take_version(rest: &mut &[u8]) -> Result<ClusterVersion, RingDecodeError> {
-    match u16::from_le_bytes(take(rest)?) {
+fn decode_format_and_version(rest: &mut &[u8]) -> Result<ClusterVersion, RingDecodeError> {
+    match u16::from_le_bytes(take_array(rest)?) {
         FORMAT_V1 => Ok(ClusterVersion::V1),
-        FORMAT => match ClusterVersion::new(u16::from_le_bytes(take(rest)?)) {
+        FORMAT => match ClusterVersion::new(u16::from_le_bytes(take_array(rest)?)) {
             version if version <= ClusterVersion::V1 => Err(RingDecodeError::Corrupt),
             version if version > ClusterVersion::NEWEST => {
                 Err(RingDecodeError::NewerVersion(version))
@@ -669,7 +670,7 @@ fn put_nodes(out: &mut Vec<u8>, nodes: &[NodeId]) {
 fn take_nodes(rest: &mut &[u8]) -> Result<Vec<NodeId>, RingDecodeError> {
     let mut nodes = Vec::new();
     for _ in 0..take_count(rest, MEMBERS_MAX)? {
-        nodes.push(NodeId::new(u64::from_le_bytes(take(rest)?)));
+        nodes.push(NodeId::new(u64::from_le_bytes(take_array(rest)?)));
     }
     Ok(nodes)
 }
@@ -685,23 +686,23 @@ fn put_voters(out: &mut Vec<u8>, voters: &[Voter]) {
 fn take_voters(rest: &mut &[u8], max: usize) -> Result<Vec<Voter>, RingDecodeError> {
     let mut voters = Vec::new();
     for _ in 0..take_count(rest, max)? {
-        let node = NodeId::new(u64::from_le_bytes(take(rest)?));
-        let uuid = NodeUuid::new(u128::from_le_bytes(take(rest)?));
+        let node = NodeId::new(u64::from_le_bytes(take_array(rest)?));
+        let uuid = NodeUuid::new(u128::from_le_bytes(take_array(rest)?));
         voters.push(Voter { node, uuid });
     }
     Ok(voters)
 }
 
 fn take_count(rest: &mut &[u8], max: usize) -> Result<usize, RingDecodeError> {
-    let count = u32::from_le_bytes(take(rest)?) as usize;
+    let count = u32::from_le_bytes(take_array(rest)?) as usize;
     if count > max {
         return Err(RingDecodeError::Corrupt);
     }
     Ok(count)
 }
 
-fn take_block<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], RingDecodeError> {
-    let length = u32::from_le_bytes(take(rest)?) as usize;
+fn take_length_prefixed<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], RingDecodeError> {
+    let length = u32::from_le_bytes(take_array(rest)?) as usize;
     let (head, tail) = rest
         .split_at_checked(length)
         .ok_or(RingDecodeError::Corrupt)?;

@@ -57,4 +57,4 @@ impl fmt::Display for ClusterVersion {
     "the upgrade from release 0.3 has not been finalized. Run release 0.4 on every node, run its `quorate \
      cluster finalize`, and then install this release"
 )]
-pub struct NotFinalized;
+pub struct UpgradeNotFinalized;

@@ -9,10 +9,10 @@ use crate::{
     cluster_version::ClusterVersion,
     ids::RingEpoch,
     member::{Member, MemberError},
-    partition::Partitions,
+    partition::PartitionCount,
     placement::{Placement, PlacementRule, SiteCounts},
     ring::{MEMBERS_MAX, Ring},
-    site_table::{self, SiteTable, members_by_site},
+    site_preference_lists::{self, SitePreferenceLists, members_by_site},
 };
 
 const MAGIC: &[u8; 4] = b"QRNG";
@@ -60,7 +60,7 @@ impl Ring {
         for (placement, rule) in &self.rules {
             out.push(placement.id());
             put_text(&mut out, &rule.name);
-            put_counts(&mut out, &rule.counts);
+            encode_replica_counts(&mut out, &rule.counts);
         }
         for node in self.tables.iter().flat_map(|table| &table.lists) {
             let at = self.members.binary_search_by_key(node, |member| member.id);
@@ -92,26 +92,26 @@ impl Ring {
     /// If the bytes are corrupt or of a newer format.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, RingDecodeError> {
         let mut rest = bytes;
-        if &take::<4>(&mut rest)? != MAGIC {
+        if &take_array::<4>(&mut rest)? != MAGIC {
             return Err(RingDecodeError::Corrupt);
         }
-        let format = u16::from_le_bytes(take(&mut rest)?);
+        let format = u16::from_le_bytes(take_array(&mut rest)?);
         if format != FORMAT_VERSION {
             return Err(RingDecodeError::UnsupportedFormat(format));
         }
-        let epoch = RingEpoch::new(u64::from_le_bytes(take(&mut rest)?));
-        let seed = u32::from_le_bytes(take(&mut rest)?);
-        let partitions = Partitions::new(u32::from_le_bytes(take(&mut rest)?));
+        let epoch = RingEpoch::new(u64::from_le_bytes(take_array(&mut rest)?));
+        let seed = u32::from_le_bytes(take_array(&mut rest)?);
+        let partitions = PartitionCount::new(u32::from_le_bytes(take_array(&mut rest)?));
         let partitions = partitions.ok_or(RingDecodeError::Corrupt)?;
-        let [replicas_max] = take(&mut rest)?;
-        let previous = u128::from_le_bytes(take(&mut rest)?);
+        let [replicas_max] = take_array(&mut rest)?;
+        let previous_hash = u128::from_le_bytes(take_array(&mut rest)?);
         let members = take_members(&mut rest)?;
-        let home = take_text(&mut rest)?.to_owned();
+        let home_site = take_text(&mut rest)?.to_owned();
         let mut rules = BTreeMap::new();
-        for _ in 0..u8::from_le_bytes(take(&mut rest)?) {
-            let placement = Placement::from_id(u8::from_le_bytes(take(&mut rest)?));
+        for _ in 0..u8::from_le_bytes(take_array(&mut rest)?) {
+            let placement = Placement::from_id(u8::from_le_bytes(take_array(&mut rest)?));
             let name = take_text(&mut rest)?.to_owned();
-            let counts = take_counts(&mut rest)?;
+            let counts = decode_replica_counts(&mut rest)?;
             if !Placement::rule_ids().any(|known| known == placement) {
                 return Err(RingDecodeError::Corrupt);
             }
@@ -119,10 +119,10 @@ impl Ring {
         }
         let mut tables = Vec::new();
         for (site, site_members) in members_by_site(&members) {
-            let length = site_table::list_length(site_members.len(), replicas_max);
+            let length = site_preference_lists::list_length(site_members.len(), replicas_max);
             let mut lists = Vec::new();
             for _ in 0..partitions.count() as usize * length {
-                let member = members.get(usize::from(u16::from_le_bytes(take(&mut rest)?)));
+                let member = members.get(usize::from(u16::from_le_bytes(take_array(&mut rest)?)));
                 lists.push(
                     member
                         .filter(|member| member.site == site)
@@ -130,13 +130,16 @@ impl Ring {
                         .id,
                 );
             }
-            tables.push(SiteTable {
+            tables.push(SitePreferenceLists {
                 site: site.to_owned(),
                 lists,
                 length,
             });
         }
-        if replicas_max == 0 || !rest.is_empty() || !tables.iter().any(|table| table.site == home) {
+        if replicas_max == 0
+            || !rest.is_empty()
+            || !tables.iter().any(|table| table.site == home_site)
+        {
             return Err(RingDecodeError::Corrupt);
         }
         Ok(Self {
@@ -144,10 +147,10 @@ impl Ring {
             seed,
             partitions,
             replicas_max,
-            previous_hash: previous,
+            previous_hash,
             members,
             tables,
-            home_site: home,
+            home_site,
             rules,
         })
     }
@@ -170,11 +173,11 @@ pub(crate) fn take_member(rest: &mut &[u8]) -> Result<Member, RingDecodeError> {
     let address = take_text(rest)?;
     let site = take_text(rest)?;
     let zone = take_text(rest)?;
-    let weight = u32::from_le_bytes(take(rest)?);
-    Ok(Member::new(name, address, zone, weight)?.in_site(site)?)
+    let weight = u32::from_le_bytes(take_array(rest)?);
+    Ok(Member::new(name, address, zone, weight)?.with_site(site)?)
 }
 
-pub(crate) fn put_counts(out: &mut Vec<u8>, counts: &SiteCounts) {
+pub(crate) fn encode_replica_counts(out: &mut Vec<u8>, counts: &SiteCounts) {
     let text = counts.to_string();
     out.extend(
         u16::try_from(text.len())
@@ -184,8 +187,8 @@ pub(crate) fn put_counts(out: &mut Vec<u8>, counts: &SiteCounts) {
     out.extend(text.as_bytes());
 }
 
-pub(crate) fn take_counts(rest: &mut &[u8]) -> Result<SiteCounts, RingDecodeError> {
-    let length = u16::from_le_bytes(take(rest)?);
+pub(crate) fn decode_replica_counts(rest: &mut &[u8]) -> Result<SiteCounts, RingDecodeError> {
+    let length = u16::from_le_bytes(take_array(rest)?);
     let text = rest
         .split_off(..usize::from(length))
         .ok_or(RingDecodeError::Corrupt)?;
@@ -195,14 +198,14 @@ pub(crate) fn take_counts(rest: &mut &[u8]) -> Result<SiteCounts, RingDecodeErro
     counts.ok_or(RingDecodeError::Corrupt)
 }
 
-pub(crate) fn take<const N: usize>(bytes: &mut &[u8]) -> Result<[u8; N], RingDecodeError> {
+pub(crate) fn take_array<const N: usize>(bytes: &mut &[u8]) -> Result<[u8; N], RingDecodeError> {
     let (head, tail) = bytes.split_first_chunk().ok_or(RingDecodeError::Corrupt)?;
     *bytes = tail;
     Ok(*head)
 }
 
 pub(crate) fn take_text<'a>(bytes: &mut &'a [u8]) -> Result<&'a str, RingDecodeError> {
-    let [length] = take(bytes)?;
+    let [length] = take_array(bytes)?;
     let (head, tail) = bytes
         .split_at_checked(usize::from(length))
         .ok_or(RingDecodeError::Corrupt)?;
@@ -211,7 +214,7 @@ pub(crate) fn take_text<'a>(bytes: &mut &'a [u8]) -> Result<&'a str, RingDecodeE
 }
 
 fn take_members(rest: &mut &[u8]) -> Result<Vec<Member>, RingDecodeError> {
-    let count = usize::from(u16::from_le_bytes(take(rest)?));
+    let count = usize::from(u16::from_le_bytes(take_array(rest)?));
     if count > MEMBERS_MAX {
         return Err(RingDecodeError::Corrupt);
     }

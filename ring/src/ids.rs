@@ -20,7 +20,7 @@ impl NodeId {
     ///
     /// Never: reading from memory cannot fail.
     #[must_use]
-    pub fn of_name(name: &str) -> Self {
+    pub fn from_name(name: &str) -> Self {
         let hash = murmur3::murmur3_x64_128(&mut Cursor::new(name.as_bytes()), 0)
             .expect("reading from memory cannot fail");
         #[expect(clippy::cast_possible_truncation, reason = "the low half is the id")]

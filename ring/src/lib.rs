@@ -8,7 +8,7 @@
 //!
 //! # Example
 //!
-//! A lookup is [`Token::of`] (`token.rs`) followed by [`Ring::owners`] (`ring.rs`). `assignment.rs` builds
+//! A lookup is [`Token::for_key`] (`token.rs`) followed by [`Ring::owners`] (`ring.rs`). `partition_assignment.rs` builds
 //! the preference lists.
 //!
 //! ```
@@ -45,31 +45,31 @@
 //! from the same inputs.
 
 mod apply_changes;
-mod assignment;
+mod change_plan;
 mod cluster_config;
 mod cluster_version;
 mod codec;
 pub mod ids;
 mod member;
 mod partition;
+mod partition_assignment;
 mod placement;
-mod plan;
 mod ring;
-mod site_table;
+mod site_preference_lists;
 mod staged_changes;
 mod token;
 
 pub use apply_changes::{BucketPlacements, PlanError};
+pub use change_plan::{ChangePlan, ReplicaMove};
 pub use cluster_config::{
-    BUCKETS_BYTES_MAX, ClusterConfig, NOTE_BYTES_MAX, Phase, SiteHistory, Voter,
+    BUCKETS_BYTES_MAX, ClusterConfig, NOTE_BYTES_MAX, Phase, SiteRemovalHistory, Voter,
 };
-pub use cluster_version::{ClusterVersion, NotFinalized};
+pub use cluster_version::{ClusterVersion, UpgradeNotFinalized};
 pub use codec::RingDecodeError;
 pub use ids::{NodeId, NodeUuid, RingEpoch};
 pub use member::{MAIN_SITE, Member, MemberError, NAME_BYTES_MAX, WEIGHT_MAX};
-pub use partition::{PARTITIONS_MAX, PARTITIONS_MIN, Partition, Partitions};
+pub use partition::{PARTITIONS_MAX, PARTITIONS_MIN, Partition, PartitionCount};
 pub use placement::{BadCounts, DEFAULT_PLACEMENT, Placement, PlacementRule, SiteCounts};
-pub use plan::{ChangePlan, ReplicaMove};
 pub use ring::{MEMBERS_MAX, Owners, Ring, RingError, SiteOwners};
 pub use staged_changes::{Change, StagedChanges, Target};
 pub use token::Token;

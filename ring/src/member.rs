@@ -63,7 +63,7 @@ impl Member {
             return Err(MemberError::Weight(weight));
         }
         Ok(Self {
-            id: NodeId::of_name(name),
+            id: NodeId::from_name(name),
             name: name.to_owned(),
             address: address.to_owned(),
             site: MAIN_SITE.to_owned(),
@@ -77,7 +77,7 @@ impl Member {
     /// # Errors
     ///
     /// If `site` is not 1 to 64 ASCII letters, digits, `.`, `_` or `-`.
-    pub fn in_site(mut self, site: &str) -> Result<Self, MemberError> {
+    pub fn with_site(mut self, site: &str) -> Result<Self, MemberError> {
         check_name(site)?;
         site.clone_into(&mut self.site);
         Ok(self)

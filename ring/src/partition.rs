@@ -15,11 +15,11 @@ pub struct Partition(pub u32);
 
 /// The number of partitions of a ring.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Partitions {
+pub struct PartitionCount {
     bits: u32,
 }
 
-impl Partitions {
+impl PartitionCount {
     /// Returns `count` as a number of partitions; `None` unless it is a power of two from 8 to 65,536.
     #[must_use]
     pub const fn new(count: u32) -> Option<Self> {
@@ -40,7 +40,7 @@ impl Partitions {
 
     /// The partition that contains a token.
     #[must_use]
-    pub const fn of(self, token: Token) -> Partition {
+    pub const fn partition_of_token(self, token: Token) -> Partition {
         #[expect(clippy::cast_possible_truncation, reason = "at most 16 bits are left")]
         Partition((token.get() >> (64 - self.bits)) as u32)
     }
@@ -51,7 +51,7 @@ impl Partitions {
     ///
     /// If the partition does not exist.
     #[must_use]
-    pub fn tokens(self, partition: Partition) -> RangeInclusive<u64> {
+    pub fn token_range(self, partition: Partition) -> RangeInclusive<u64> {
         assert!(partition.0 < self.count(), "no such partition");
         let width = 64 - self.bits;
         let first = u64::from(partition.0) << width;
@@ -66,13 +66,19 @@ mod tests {
     #[test]
     fn partitions_cover_token_space_without_gaps_or_overlaps() {
         for count in [8, 256, 65_536] {
-            let partitions = Partitions::new(count).unwrap();
+            let partitions = PartitionCount::new(count).unwrap();
             let mut next = Some(0);
             for partition in (0..count).map(Partition) {
-                let tokens = partitions.tokens(partition);
+                let tokens = partitions.token_range(partition);
                 assert_eq!(next, Some(*tokens.start()));
-                assert_eq!(partitions.of(Token::new(*tokens.start())), partition);
-                assert_eq!(partitions.of(Token::new(*tokens.end())), partition);
+                assert_eq!(
+                    partitions.partition_of_token(Token::new(*tokens.start())),
+                    partition
+                );
+                assert_eq!(
+                    partitions.partition_of_token(Token::new(*tokens.end())),
+                    partition
+                );
                 next = tokens.end().checked_add(1);
             }
             assert_eq!(next, None);
@@ -82,7 +88,7 @@ mod tests {
     #[test]
     fn invalid_partition_counts_are_rejected() {
         for count in [0, 1, 4, 9, 100, 131_072] {
-            assert_eq!(Partitions::new(count), None);
+            assert_eq!(PartitionCount::new(count), None);
         }
     }
 }

@@ -26,7 +26,7 @@ pub struct Placement(u8);
 
 impl Placement {
     /// The placement in which every node of every site's preference list is an owner.
-    pub const ALL: Self = Self(u8::MAX);
+    pub const ALL_REPLICAS: Self = Self(u8::MAX);
     /// The maximum number of replicas in one site.
     pub const REPLICAS_MAX: u8 = FIRST_RULE_ID - 1;
 
@@ -42,7 +42,7 @@ impl Placement {
 
     /// Returns the replication factor, or `None` if this id refers to a [`PlacementRule`].
     #[must_use]
-    pub const fn plain(self) -> Option<u8> {
+    pub const fn as_replication_factor(self) -> Option<u8> {
         if self.0 < FIRST_RULE_ID {
             Some(self.0)
         } else {
@@ -70,7 +70,7 @@ impl Placement {
 
 impl fmt::Display for Placement {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.plain() {
+        match self.as_replication_factor() {
             Some(replicas) => write!(f, "n={replicas}"),
             None => write!(f, "placement {}", self.0),
         }

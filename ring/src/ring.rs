@@ -16,9 +16,9 @@ use smallvec::SmallVec;
 use crate::{
     ids::{NodeId, RingEpoch},
     member::Member,
-    partition::{Partition, Partitions},
+    partition::{Partition, PartitionCount},
     placement::{DEFAULT_PLACEMENT, Placement, PlacementRule, SiteCounts},
-    site_table::{SiteTable, members_by_site},
+    site_preference_lists::{SitePreferenceLists, members_by_site},
     token::Token,
 };
 
@@ -61,14 +61,14 @@ pub enum RingError {
 pub struct Ring {
     pub(crate) epoch: RingEpoch,
     pub(crate) seed: u32,
-    pub(crate) partitions: Partitions,
+    pub(crate) partitions: PartitionCount,
     pub(crate) replicas_max: u8,
     /// Hash of the previous ring; zero for the first.
     pub(crate) previous_hash: u128,
     /// The members, ordered by id.
     pub(crate) members: Vec<Member>,
     /// The preference lists of each site, ordered by site name.
-    pub(crate) tables: Vec<SiteTable>,
+    pub(crate) tables: Vec<SitePreferenceLists>,
     /// The site that stores the buckets with a plain replication factor instead of a named placement.
     pub(crate) home_site: String,
     pub(crate) rules: BTreeMap<Placement, PlacementRule>,
@@ -78,7 +78,7 @@ impl Ring {
     /// Returns the primary replicas of a token, grouped by site and in preference-list order.
     #[must_use]
     pub fn owners(&self, token: Token, placement: Placement) -> Owners {
-        self.partition_owners(self.partitions.of(token), placement)
+        self.partition_owners(self.partitions.partition_of_token(token), placement)
     }
 
     /// Returns the nodes that own a partition, like [`owners`](Self::owners). In a site with fewer members
@@ -102,9 +102,11 @@ impl Ring {
         partition: Partition,
         placement: Placement,
     ) -> impl Iterator<Item = SiteOwners<'_>> {
-        self.site_counts(placement)
+        self.replicas_per_site(placement)
             .filter_map(move |(site, replicas)| {
-                let nodes = self.table(site)?.preference_list(partition, replicas);
+                let nodes = self
+                    .site_preference_lists(site)?
+                    .preference_list(partition, replicas);
                 Some(SiteOwners {
                     site,
                     replicas,
@@ -121,18 +123,18 @@ impl Ring {
     /// If there are no members, too many, or two with the same id.
     pub fn initial(
         members: Vec<Member>,
-        partitions: Partitions,
+        partitions: PartitionCount,
         seed: u32,
         replicas_max: u8,
     ) -> Result<Self, RingError> {
         let members = sorted_members(members)?;
         let initial_table =
-            |members: Vec<_>| SiteTable::initial(&members, partitions, replicas_max);
+            |members: Vec<_>| SitePreferenceLists::initial(&members, partitions, replicas_max);
         let tables: Vec<_> = members_by_site(&members)
             .into_values()
             .map(initial_table)
             .collect();
-        let count = |table: &SiteTable| {
+        let count = |table: &SitePreferenceLists| {
             u8::try_from(table.length)
                 .unwrap_or(u8::MAX)
                 .min(DEFAULT_REPLICAS)
@@ -163,24 +165,27 @@ impl Ring {
     /// # Errors
     ///
     /// If there are no members, too many, or two with the same id.
-    pub fn successor(&self, members: Vec<Member>) -> Result<Self, RingError> {
-        self.successor_with(members, &BTreeMap::new())
+    pub fn next_ring(&self, members: Vec<Member>) -> Result<Self, RingError> {
+        self.next_ring_with_replacements(members, &BTreeMap::new())
     }
 
-    /// Returns the next ring like [`successor`](Self::successor), but some new members take over
+    /// Returns the next ring like [`next_ring`](Self::next_ring), but some new members take over
     /// the list positions of old members. `replacements` maps each replaced member to its replacement.
-    pub(crate) fn successor_with(
+    pub(crate) fn next_ring_with_replacements(
         &self,
         members: Vec<Member>,
         replacements: &BTreeMap<NodeId, NodeId>,
     ) -> Result<Self, RingError> {
         let members = sorted_members(members)?;
         let before = members_by_site(&self.members);
-        let adapt = |(site, members): (&str, Vec<_>)| match self.table(site) {
-            Some(table) => {
-                table.successor(&before[site], &members, replacements, self.replicas_max)
-            }
-            None => SiteTable::initial(&members, self.partitions, self.replicas_max),
+        let adapt = |(site, members): (&str, Vec<_>)| match self.site_preference_lists(site) {
+            Some(table) => table.rebalanced_for_members(
+                &before[site],
+                &members,
+                replacements,
+                self.replicas_max,
+            ),
+            None => SitePreferenceLists::initial(&members, self.partitions, self.replicas_max),
         };
         let tables: Vec<_> = members_by_site(&members).into_iter().map(adapt).collect();
         let home = tables.iter().find(|table| table.site == self.home_site);
@@ -196,8 +201,11 @@ impl Ring {
     }
 
     /// Returns this ring with twice or half as many partitions, or None for other numbers.
-    pub(crate) fn resized(&self, partitions: Partitions) -> Option<Self> {
-        let tables = self.tables.iter().map(|table| table.resized(partitions));
+    pub(crate) fn with_partition_count(&self, partitions: PartitionCount) -> Option<Self> {
+        let tables = self
+            .tables
+            .iter()
+            .map(|table| table.with_partition_count(partitions));
         Some(Self {
             partitions,
             tables: tables.collect::<Option<_>>()?,
@@ -207,7 +215,7 @@ impl Ring {
 
     /// Returns a copy of this ring with another epoch.
     #[must_use]
-    pub fn at_epoch(&self, epoch: RingEpoch) -> Self {
+    pub fn with_epoch(&self, epoch: RingEpoch) -> Self {
         Self {
             epoch,
             ..self.clone()
@@ -241,7 +249,7 @@ impl Ring {
 
     /// The number of partitions.
     #[must_use]
-    pub const fn partitions(&self) -> Partitions {
+    pub const fn partitions(&self) -> PartitionCount {
         self.partitions
     }
 
@@ -292,7 +300,10 @@ impl Ring {
     }
 
     /// Returns the members of a site, ordered by id.
-    pub fn members_in<'a>(&'a self, site: &'a str) -> impl Iterator<Item = &'a Member> + Clone {
+    pub fn members_in_site<'a>(
+        &'a self,
+        site: &'a str,
+    ) -> impl Iterator<Item = &'a Member> + Clone {
         self.members
             .iter()
             .filter(move |member| member.site == site)
@@ -300,27 +311,29 @@ impl Ring {
 
     /// Returns the placements that operators have defined, by their ids.
     #[must_use]
-    pub const fn rules(&self) -> &BTreeMap<Placement, PlacementRule> {
+    pub const fn placement_rules(&self) -> &BTreeMap<Placement, PlacementRule> {
         &self.rules
     }
 
     /// Looks up a placement by name.
     #[must_use]
-    pub fn placement(&self, name: &str) -> Option<Placement> {
+    pub fn placement_by_name(&self, name: &str) -> Option<Placement> {
         let mut rules = self.rules.iter().filter(|_| !name.is_empty());
         rules.find(|(_, rule)| rule.name == name).map(|(id, _)| *id)
     }
 
     /// Returns the (site, replica count) pairs of a placement, or no pairs if the placement is unknown.
-    pub fn site_counts(&self, placement: Placement) -> impl Iterator<Item = (&str, u8)> {
+    pub fn replicas_per_site(&self, placement: Placement) -> impl Iterator<Item = (&str, u8)> {
         let plain = placement
-            .plain()
+            .as_replication_factor()
             .map(|count| (self.home_site.as_str(), count));
         let rule = plain
             .is_none()
             .then(|| self.rules.get(&placement))
             .flatten();
-        let all = self.sites().filter(move |_| placement == Placement::ALL);
+        let all = self
+            .sites()
+            .filter(move |_| placement == Placement::ALL_REPLICAS);
         let named = rule.into_iter().flat_map(|rule| rule.counts.iter());
         plain
             .into_iter()
@@ -338,14 +351,14 @@ impl Ring {
         }
     }
 
-    pub(crate) fn table(&self, site: &str) -> Option<&SiteTable> {
+    pub(crate) fn site_preference_lists(&self, site: &str) -> Option<&SitePreferenceLists> {
         self.tables.iter().find(|table| table.site == site)
     }
 
     /// Returns the owners that serve clients in `site`: the local ones, or else those in the placement's
     /// first site. The choice ignores failures, because reads from another site could return older data.
     #[must_use]
-    pub fn serving_owners(
+    pub fn owners_serving_site(
         &self,
         partition: Partition,
         placement: Placement,
@@ -358,7 +371,7 @@ impl Ring {
     /// Returns the first `count` nodes of a partition's preference list in a site. Empty for an unknown site.
     #[must_use]
     pub fn preference_list(&self, site: &str, partition: Partition, count: u8) -> &[NodeId] {
-        self.table(site)
+        self.site_preference_lists(site)
             .map_or(&[], |table| table.preference_list(partition, count))
     }
 
@@ -372,8 +385,8 @@ impl Ring {
 
     /// True if a token has the same preference lists and placements in both rings.
     pub(crate) fn has_same_owners(&self, other: &Self, token: Token) -> bool {
-        let ours = self.partitions.of(token);
-        let theirs = other.partitions.of(token);
+        let ours = self.partitions.partition_of_token(token);
+        let theirs = other.partitions.partition_of_token(token);
         let mut tables = self.tables.iter().zip(&other.tables);
         self.tables.len() == other.tables.len()
             && tables.all(|(a, b)| {
@@ -389,22 +402,22 @@ impl Ring {
         placement: Placement,
     ) -> impl Iterator<Item = NodeId> + '_ {
         let sites = self.site_owners(partition, placement);
-        sites.flat_map(move |owners| self.fallbacks_for(partition, owners))
+        sites.flat_map(move |owners| self.fallbacks_in_site(partition, owners))
     }
 
     /// Returns the fallback nodes of a partition in one site, in order of preference: first the rest of the
     /// preference list, then the site's other members in ring order.
-    pub fn fallbacks_for<'a>(
+    pub fn fallbacks_in_site<'a>(
         &'a self,
         partition: Partition,
         owners: SiteOwners<'a>,
     ) -> impl Iterator<Item = NodeId> + 'a {
         let mut seen = owners.nodes.to_vec();
-        let members = self.members_in(owners.site).map(|member| member.id);
+        let members = self.members_in_site(owners.site).map(|member| member.id);
         // Stop once every member has been returned, to avoid scanning the remaining preference lists.
         let count = members.clone().count() - seen.len();
-        let table = self.table(owners.site).into_iter();
-        let along = table.flat_map(move |table| table.walk_from(partition));
+        let table = self.site_preference_lists(owners.site).into_iter();
+        let along = table.flat_map(move |table| table.nodes_from_partition(partition));
         let is_new = move |node: &NodeId| {
             let is_new = !seen.contains(node);
             if is_new {

@@ -11,8 +11,8 @@ use std::collections::BTreeMap;
 
 use crate::{
     codec::{
-        RingDecodeError, put_counts, put_member, put_text, take, take_counts, take_member,
-        take_text,
+        RingDecodeError, decode_replica_counts, encode_replica_counts, put_member, put_text,
+        take_array, take_member, take_text,
     },
     ids::{NodeId, RingEpoch},
     member::{MAIN_SITE, Member},
@@ -132,7 +132,7 @@ impl StagedChanges {
 
     /// Carries these staged changes over to a later epoch that has the same ring.
     #[must_use]
-    pub fn rebased(self, base_epoch: RingEpoch) -> Self {
+    pub fn rebased_to_epoch(self, base_epoch: RingEpoch) -> Self {
         Self { base_epoch, ..self }
     }
 
@@ -142,7 +142,7 @@ impl StagedChanges {
     }
 
     /// Returns the nodes that these changes add to the ring.
-    pub fn joining(&self) -> impl Iterator<Item = NodeId> {
+    pub fn joining_members(&self) -> impl Iterator<Item = NodeId> {
         self.changes().filter_map(|change| {
             let (Change::Join(member) | Change::Replace(_, member)) = change else {
                 return None;
@@ -229,22 +229,22 @@ impl StagedChanges {
     /// If the bytes are corrupt or of a newer format.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, RingDecodeError> {
         let mut rest = bytes;
-        if &take::<4>(&mut rest)? != MAGIC {
+        if &take_array::<4>(&mut rest)? != MAGIC {
             return Err(RingDecodeError::Corrupt);
         }
-        let format = u16::from_le_bytes(take(&mut rest)?);
+        let format = u16::from_le_bytes(take_array(&mut rest)?);
         if format != FORMAT {
             return Err(RingDecodeError::UnsupportedFormat(format));
         }
-        let mut staged = Self::new(RingEpoch::new(u64::from_le_bytes(take(&mut rest)?)));
-        let count = usize::from(u16::from_le_bytes(take(&mut rest)?));
+        let mut staged = Self::new(RingEpoch::new(u64::from_le_bytes(take_array(&mut rest)?)));
+        let count = usize::from(u16::from_le_bytes(take_array(&mut rest)?));
         if count > MEMBERS_MAX {
             return Err(RingDecodeError::Corrupt);
         }
         for _ in 0..count {
             let entry_key = take_text(&mut rest)?.to_owned();
-            let counter = u64::from_le_bytes(take(&mut rest)?);
-            let node = NodeId::new(u64::from_le_bytes(take(&mut rest)?));
+            let counter = u64::from_le_bytes(take_array(&mut rest)?);
+            let node = NodeId::new(u64::from_le_bytes(take_array(&mut rest)?));
             let change = take_change(&mut rest)?;
             let timestamp = (counter, node);
             staged
@@ -296,7 +296,7 @@ fn put_change(out: &mut Vec<u8>, change: Option<&Change>) {
         Some(Change::Placement(name, counts)) => {
             out.push(8);
             put_text(out, name);
-            put_counts(out, counts);
+            encode_replica_counts(out, counts);
         }
         Some(Change::Bucket(name, Target::Replicas(n))) => {
             out.push(9);
@@ -312,7 +312,7 @@ fn put_change(out: &mut Vec<u8>, change: Option<&Change>) {
 }
 
 fn take_change(rest: &mut &[u8]) -> Result<Option<Change>, RingDecodeError> {
-    let [code] = take::<1>(rest)?;
+    let [code] = take_array::<1>(rest)?;
     Ok(match code {
         0 => None,
         1 => Some(Change::Join(take_member(rest)?)),
@@ -324,22 +324,22 @@ fn take_change(rest: &mut &[u8]) -> Result<Option<Change>, RingDecodeError> {
         }
         5 => {
             let name = take_text(rest)?.to_owned();
-            Some(Change::Weight(name, u32::from_le_bytes(take(rest)?)))
+            Some(Change::Weight(name, u32::from_le_bytes(take_array(rest)?)))
         }
-        6 => Some(Change::Resize(u32::from_le_bytes(take(rest)?))),
+        6 => Some(Change::Resize(u32::from_le_bytes(take_array(rest)?))),
         7 => {
             let name = take_text(rest)?.to_owned();
             Some(Change::Zone(name, take_text(rest)?.to_owned()))
         }
         8 => Some(Change::Placement(
             take_text(rest)?.to_owned(),
-            take_counts(rest)?,
+            decode_replica_counts(rest)?,
         )),
         9 => {
             let name = take_text(rest)?.to_owned();
             Some(Change::Bucket(
                 name,
-                Target::Replicas(u8::from_le_bytes(take(rest)?)),
+                Target::Replicas(u8::from_le_bytes(take_array(rest)?)),
             ))
         }
         10 => {

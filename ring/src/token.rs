@@ -35,7 +35,7 @@ impl Token {
     ///
     /// If the bucket's name is longer than 65,535 bytes. Requests are checked for that earlier.
     #[must_use]
-    pub fn of(seed: u32, bucket: &str, key: &[u8]) -> Self {
+    pub fn for_key(seed: u32, bucket: &str, key: &[u8]) -> Self {
         let bucket = bucket.split_once('@').map_or(bucket, |(name, _)| name);
         let length = u16::try_from(bucket.len()).expect("bucket names are short");
         let length = length.to_le_bytes();
@@ -89,13 +89,13 @@ mod tests {
             bytes.extend_from_slice(bucket.as_bytes());
             bytes.extend_from_slice(key);
             let whole = Token::hash(&mut Cursor::new(&bytes), 42);
-            assert_eq!(Token::of(42, bucket, key), whole);
+            assert_eq!(Token::for_key(42, bucket, key), whole);
         }
     }
 
     #[test]
     fn token_depends_on_bucket_boundary_and_seed() {
-        assert_ne!(Token::of(1, "ab", b"c"), Token::of(1, "a", b"bc"));
-        assert_ne!(Token::of(1, "a", b"b"), Token::of(2, "a", b"b"));
+        assert_ne!(Token::for_key(1, "ab", b"c"), Token::for_key(1, "a", b"bc"));
+        assert_ne!(Token::for_key(1, "a", b"b"), Token::for_key(2, "a", b"b"));
     }
 }

@@ -4,7 +4,7 @@
 
 use proptest::prelude::*;
 use quorate_ring::{
-    Change, ChangePlan, ClusterConfig, Member, NodeId, NodeUuid, Partitions, Phase, Placement,
+    Change, ChangePlan, ClusterConfig, Member, NodeId, NodeUuid, PartitionCount, Phase, Placement,
     PlanError, Ring, RingEpoch, StagedChanges, Token, Voter,
 };
 
@@ -17,7 +17,7 @@ fn member(at: usize) -> Member {
 
 fn initial_config(count: usize, q: u32) -> ClusterConfig {
     let members = (0..count).map(member).collect();
-    let ring = Ring::initial(members, Partitions::new(q).unwrap(), 7, 5);
+    let ring = Ring::initial(members, PartitionCount::new(q).unwrap(), 7, 5);
     ClusterConfig::initial(ring.unwrap())
 }
 
@@ -55,7 +55,7 @@ fn zone_and_weight_changes_respread_replicas_across_zones() {
     let all = staged(&config, changes.into_iter().chain([weight]));
     assert_eq!(StagedChanges::from_bytes(&all.to_bytes()).unwrap(), all);
     let plan = ChangePlan::new(&config, &all, Placement::new(3)).unwrap();
-    let reweighted = plan.ring.member(NodeId::of_name("n5")).unwrap();
+    let reweighted = plan.ring.member(NodeId::from_name("n5")).unwrap();
     assert_eq!((reweighted.zone.as_str(), reweighted.weight), ("z", 2));
     for p in (0..64).map(quorate_ring::Partition) {
         let owners = plan.ring.partition_owners(p, Placement::new(3));
@@ -76,7 +76,7 @@ fn replacement_node_takes_over_only_replaced_nodes_replicas() {
     let config = initial_config(6, 64);
     let change = Change::Replace("n2".to_owned(), member(9));
     let plan = ChangePlan::new(&config, &staged(&config, [change]), Placement::new(3)).unwrap();
-    let gone = NodeId::of_name("n2");
+    let gone = NodeId::from_name("n2");
     assert!(
         plan.moves
             .iter()
@@ -147,17 +147,23 @@ fn plan_rejects_dead_node_as_replacement() {
 #[test]
 fn ring_change_phases_chain_hashes_and_switch_read_ring() {
     let stable = initial_config(4, 64);
-    let next = stable.ring.successor((0..5).map(member).collect()).unwrap();
+    let next = stable.ring.next_ring((0..5).map(member).collect()).unwrap();
     let moving = stable.begin_change(next.clone(), Vec::new(), "join n4".to_owned(), uuid);
-    let switched = moving.switch_reads(uuid);
+    let switched = moving.switch_reads_to_new_ring(uuid);
     let settled = switched.complete_change(uuid);
     let aborted = moving.abort_change(uuid).unwrap();
     assert_eq!(moving.previous_hash, stable.hash());
     assert_eq!(settled.previous_hash, switched.hash());
     assert_eq!(settled.epoch, RingEpoch::new(4));
-    assert_eq!(moving.read_ring(), stable.ring.at_epoch(moving.epoch));
-    assert_eq!(moving.write_only_ring(), Some(next.at_epoch(moving.epoch)));
-    assert_eq!(switched.read_ring(), next.at_epoch(switched.epoch));
+    assert_eq!(
+        moving.ring_for_reads(),
+        stable.ring.with_epoch(moving.epoch)
+    );
+    assert_eq!(
+        moving.write_only_ring(),
+        Some(next.with_epoch(moving.epoch))
+    );
+    assert_eq!(switched.ring_for_reads(), next.with_epoch(switched.epoch));
     assert_eq!(aborted.ring, stable.ring);
     assert_eq!(switched.abort_change(uuid), None);
     assert_eq!(settled.phase, Phase::Stable);
@@ -189,10 +195,13 @@ fn bucket_catalogue_survives_ring_changes() {
         defined.accepts_epoch(stable.epoch, Token::new(7)),
         "no data moves"
     );
-    let next = stable.ring.successor((0..5).map(member).collect()).unwrap();
+    let next = stable.ring.next_ring((0..5).map(member).collect()).unwrap();
     let moving = defined.begin_change(next, Vec::new(), "join n4".to_owned(), uuid);
     let aborted = moving.abort_change(uuid).unwrap();
-    for config in [&moving.switch_reads(uuid).complete_change(uuid), &aborted] {
+    for config in [
+        &moving.switch_reads_to_new_ring(uuid).complete_change(uuid),
+        &aborted,
+    ] {
         assert_eq!(config.buckets, b"buckets");
         assert_eq!(
             ClusterConfig::from_bytes(&config.to_bytes()).as_ref(),
@@ -214,7 +223,10 @@ fn member_votes_only_with_its_registered_data_directory() {
     let other = NodeUuid::new(99);
     assert!(stable.may_vote(node, other));
     let moving = stable.begin_change(stable.ring.clone(), Vec::new(), String::new(), uuid);
-    assert!(moving.may_vote(node, other), "no directory is registered yet");
+    assert!(
+        moving.may_vote(node, other),
+        "no directory is registered yet"
+    );
     let moving = with_directories(&stable).begin_change(
         stable.ring.clone(),
         Vec::new(),
@@ -232,15 +244,19 @@ fn member_votes_only_with_its_registered_data_directory() {
 #[test]
 fn joining_and_leaving_members_stay_acceptors_during_ring_change() {
     let stable = with_directories(&initial_config(4, 8));
-    let next = stable.ring.successor((2..5).map(member).collect()).unwrap();
+    let next = stable.ring.next_ring((2..5).map(member).collect()).unwrap();
     let [dead, leaves, joins] = [0, 1, 4].map(|number| member(number).id);
     let moving = stable.begin_change(next, vec![dead], String::new(), uuid);
-    let switched = moving.switch_reads(|_| NodeUuid::new(99));
-    assert_eq!(moving.directory(joins), None, "it is not a voter yet");
-    assert_eq!(switched.directory(joins), Some(uuid(joins)));
-    assert_eq!(switched.directory(leaves), None);
+    let switched = moving.switch_reads_to_new_ring(|_| NodeUuid::new(99));
+    assert_eq!(
+        moving.member_data_dir_id(joins),
+        None,
+        "it is not a voter yet"
+    );
+    assert_eq!(switched.member_data_dir_id(joins), Some(uuid(joins)));
+    assert_eq!(switched.member_data_dir_id(leaves), None);
     for config in [&moving, &switched] {
-        let named = [dead, leaves, joins].map(|node| config.strong_directory(node));
+        let named = [dead, leaves, joins].map(|node| config.data_dir_id_for_strong_keys(node));
         assert_eq!(named, [None, Some(uuid(leaves)), Some(uuid(joins))]);
         assert_eq!(
             &ClusterConfig::from_bytes(&config.to_bytes()).unwrap(),
@@ -254,7 +270,7 @@ fn with_directories(config: &ClusterConfig) -> ClusterConfig {
         uuid: uuid(voter.node),
         ..*voter
     });
-    config.with_directories(&voters.collect::<Vec<_>>(), "named".to_owned())
+    config.with_data_dir_ids(&voters.collect::<Vec<_>>(), "named".to_owned())
 }
 
 #[test]
@@ -262,8 +278,11 @@ fn suspended_member_cannot_vote_until_directory_is_registered() {
     let stable = with_directories(&initial_config(3, 8));
     let node = member(0).id;
     let other = NodeUuid::new(99);
-    let suspending = stable.with_suspended(&[node], "n0 is being rebuilt".to_owned());
-    assert!(suspending.is_suspended(node) && !suspending.is_suspended(member(1).id));
+    let suspending = stable.with_suspended_members(&[node], "n0 is being rebuilt".to_owned());
+    assert!(
+        suspending.is_suspended_for_rebuild(node)
+            && !suspending.is_suspended_for_rebuild(member(1).id)
+    );
     assert!(!suspending.may_vote(node, uuid(node)) && !suspending.may_vote(node, other));
     // Once a member is marked for a rebuild, requests from earlier epochs must be rejected: their
     // quorums may include writes that this member has lost.
@@ -271,20 +290,23 @@ fn suspended_member_cannot_vote_until_directory_is_registered() {
     assert!(
         !suspending.accepts_epoch(stable.epoch, token) && suspending.fences_older_epochs(token)
     );
-    let next = stable.ring.successor((0..4).map(member).collect()).unwrap();
+    let next = stable.ring.next_ring((0..4).map(member).collect()).unwrap();
     let moving = suspending.begin_change(next, Vec::new(), String::new(), |_| other);
-    let settled = moving.switch_reads(|_| other).complete_change(|_| other);
+    let settled = moving
+        .switch_reads_to_new_ring(|_| other)
+        .complete_change(|_| other);
     assert!(
-        settled.is_suspended(node),
+        settled.is_suspended_for_rebuild(node),
         "a ring change does not end a suspension"
     );
     assert_eq!(
-        settled.directory(member(3).id),
+        settled.member_data_dir_id(member(3).id),
         Some(other),
         "the new member's directory is registered"
     );
     let uuid = other;
-    let again = settled.with_directories(&[Voter { node, uuid }], "n0 has been rebuilt".to_owned());
+    let again =
+        settled.with_data_dir_ids(&[Voter { node, uuid }], "n0 has been rebuilt".to_owned());
     assert!(again.may_vote(node, other));
     assert!(again.accepts_epoch(settled.epoch, token) || again.changes_owners(token));
     assert_eq!(ClusterConfig::from_bytes(&again.to_bytes()), Ok(again));
@@ -331,7 +353,7 @@ proptest! {
     #[test]
     fn decoding_corrupt_cluster_config_never_panics(at in 0_usize..2000, flip in 1_u8..=255, cut in 0_usize..2000) {
         let stable = initial_config(3, 8);
-        let next = stable.ring.successor((0..4).map(member).collect()).unwrap();
+        let next = stable.ring.next_ring((0..4).map(member).collect()).unwrap();
         let mut bytes = stable.begin_change(next, Vec::new(), "x".to_owned(), uuid).to_bytes();
         let at = at % bytes.len();
         bytes[at] ^= flip;

@@ -14,7 +14,7 @@
 use std::collections::BTreeSet;
 
 use quorate_ring::{
-    Change, ChangePlan, ClusterConfig, Member, NodeId, Partition, Partitions, Placement, Ring,
+    Change, ChangePlan, ClusterConfig, Member, NodeId, Partition, PartitionCount, Placement, Ring,
     StagedChanges,
 };
 
@@ -70,7 +70,7 @@ impl ClusterShape {
 
     fn initial_config(self) -> ClusterConfig {
         let members = (0..3).map(|at| self.member(at)).collect();
-        let partitions = Partitions::new(self.partitions).unwrap();
+        let partitions = PartitionCount::new(self.partitions).unwrap();
         ClusterConfig::initial(Ring::initial(members, partitions, 7, 5).unwrap())
     }
 }

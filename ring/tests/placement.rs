@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
-use quorate_ring::{Member, NodeId, Partition, Partitions, Placement, Ring};
+use quorate_ring::{Member, NodeId, Partition, PartitionCount, Placement, Ring};
 
 fn members(count: usize, zones: usize, weight: impl Fn(usize) -> u32) -> Vec<Member> {
     let member = |at| {
@@ -31,7 +31,7 @@ fn equal_members(count: usize) -> Vec<Member> {
 }
 
 fn initial_ring(members: Vec<Member>, q: u32) -> Ring {
-    Ring::initial(members, Partitions::new(q).unwrap(), 7, 5).unwrap()
+    Ring::initial(members, PartitionCount::new(q).unwrap(), 7, 5).unwrap()
 }
 
 fn lists(ring: &Ring, n: usize) -> impl Iterator<Item = quorate_ring::Owners> {
@@ -105,7 +105,7 @@ fn ring_of_200_nodes_stays_balanced_after_leave() {
     assert!(max / (65_536.0 * 3.0 / 200.0) <= 1.02);
     let mut fewer = equal_members(200);
     fewer.remove(77);
-    let next = ring.successor(fewer).unwrap();
+    let next = ring.next_ring(fewer).unwrap();
     check_distinct(&next);
     let least = 65_536.0 * 5.0 / 200.0;
     assert!(moved_replicas(&ring, &next, 5) as f64 <= 1.10 * least);
@@ -116,7 +116,7 @@ fn ring_of_200_nodes_stays_balanced_after_leave() {
 fn join_moves_only_fair_share_of_new_node() {
     for count in [3_usize, 5, 9, 29] {
         let ring = initial_ring(equal_members(count), 1024);
-        let next = ring.successor(equal_members(count + 1)).unwrap();
+        let next = ring.next_ring(equal_members(count + 1)).unwrap();
         check_distinct(&next);
         for n in [3, 5] {
             let fair = 1024.0 * n.min(count + 1) as f64 / (count + 1) as f64;
@@ -135,7 +135,7 @@ fn join_moves_only_fair_share_of_new_node() {
 fn ring_stays_balanced_over_successive_joins() {
     let mut ring = initial_ring(equal_members(3), 256);
     for count in 4..=20 {
-        ring = ring.successor(equal_members(count)).unwrap();
+        ring = ring.next_ring(equal_members(count)).unwrap();
         check_distinct(&ring);
         assert!(imbalance(&ring, 3) <= 1.02, "{count} nodes");
     }
@@ -190,8 +190,8 @@ proptest! {
         if leaver < count && after.len() > 1 {
             after.remove(leaver);
         }
-        let next = ring.successor(after.clone()).unwrap();
-        prop_assert_eq!(next.clone(), ring.successor(after).unwrap());
+        let next = ring.next_ring(after.clone()).unwrap();
+        prop_assert_eq!(next.clone(), ring.next_ring(after).unwrap());
         check_distinct(&next);
         for list in lists(&next, 5) {
             let distinct: BTreeSet<_> = list.iter().collect();

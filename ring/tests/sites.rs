@@ -5,7 +5,7 @@
 use proptest::prelude::*;
 use quorate_ring::{
     BucketPlacements, Change, ChangePlan, ClusterConfig, Member, NodeId, NodeUuid, Partition,
-    Partitions, Placement, Ring, StagedChanges, Target, Token,
+    PartitionCount, Placement, Ring, StagedChanges, Target, Token,
 };
 
 fn member(site: &str, at: usize) -> Member {
@@ -15,7 +15,7 @@ fn member(site: &str, at: usize) -> Member {
         &format!("z{}", at % 3),
         1,
     );
-    member.unwrap().in_site(site).unwrap()
+    member.unwrap().with_site(site).unwrap()
 }
 
 fn initial_config(sites: &[(&str, usize)]) -> ClusterConfig {
@@ -23,7 +23,7 @@ fn initial_config(sites: &[(&str, usize)]) -> ClusterConfig {
         .iter()
         .flat_map(|(site, count)| (0..*count).map(|at| member(site, at)));
     ClusterConfig::initial(
-        Ring::initial(members.collect(), Partitions::new(32).unwrap(), 7, 5).unwrap(),
+        Ring::initial(members.collect(), PartitionCount::new(32).unwrap(), 7, 5).unwrap(),
     )
 }
 
@@ -50,20 +50,20 @@ fn placement(name: &str, counts: &str) -> Change {
 }
 
 fn counts(ring: &Ring, placement: Placement) -> Vec<(&str, u8)> {
-    ring.site_counts(placement).collect()
+    ring.replicas_per_site(placement).collect()
 }
 
 proptest! {
     #[test]
     fn join_in_one_site_moves_no_replicas_in_other_sites(eu in 1..8_usize, us in 1..8_usize) {
         let config = initial_config(&[("eu", eu), ("us", us)]);
-        let default = config.ring.placement("default").unwrap();
+        let default = config.ring.placement_by_name("default").unwrap();
         let plan = plan(&config, &[("b", default)], &[Change::Join(member("us", us))]).unwrap();
         prop_assert_eq!(&Ring::from_bytes(&plan.ring.to_bytes()).unwrap(), &plan.ring);
         for partition in (0..32).map(Partition) {
             prop_assert_eq!(plan.ring.preference_list("eu", partition, 5), config.ring.preference_list("eu", partition, 5));
             for (owners, nodes) in config.ring.site_owners(partition, default).zip([eu, us]) {
-                let fallbacks = config.ring.fallbacks_for(partition, owners);
+                let fallbacks = config.ring.fallbacks_in_site(partition, owners);
                 let all: Vec<_> = owners.nodes.iter().copied().chain(fallbacks).collect();
                 prop_assert_eq!((owners.nodes.len(), all.len()), (nodes.min(3), nodes));
                 prop_assert!(all.iter().all(|node| config.ring.member(*node).unwrap().site == owners.site));
@@ -84,7 +84,7 @@ fn bucket_with_changed_n_gets_own_placement_id_in_both_rings() {
         (counts(&first.old, own), counts(&first.ring, own)),
         (vec![("eu", 3)], vec![("eu", 5)])
     );
-    let moving = first.begin(&config, String::new(), |_| NodeUuid::ANY);
+    let moving = first.starting_config(&config, String::new(), |_| NodeUuid::ANY);
     assert!(moving.changes_owners(Token::new(0)));
     assert_eq!(
         counts(&moving.abort_change(|_| NodeUuid::ANY).unwrap().ring, own),
@@ -93,7 +93,7 @@ fn bucket_with_changed_n_gets_own_placement_id_in_both_rings() {
 
     // The bucket no longer shares its placement id, so further changes keep that id.
     let stable = moving
-        .switch_reads(|_| NodeUuid::ANY)
+        .switch_reads_to_new_ring(|_| NodeUuid::ANY)
         .complete_change(|_| NodeUuid::ANY);
     let narrower = Change::Bucket("a".to_owned(), Target::Replicas(2));
     let second = plan(&stable, &[("a", own), ("b", three)], &[narrower]).unwrap();
@@ -115,8 +115,8 @@ fn bucket_move_to_populated_site_moves_all_replicas() {
     let world = spread.buckets.0["b"];
     let any = |_| NodeUuid::ANY;
     let config = spread
-        .begin(&config, String::new(), any)
-        .switch_reads(any)
+        .starting_config(&config, String::new(), any)
+        .switch_reads_to_new_ring(any)
         .complete_change(any);
     let changes = [
         placement("america", "us=3"),
@@ -152,9 +152,9 @@ fn site_can_be_added_and_removed_with_placement_change() {
     .unwrap();
     let world = added.buckets.0["a"];
     assert_eq!((added.buckets.0["b"], added.moves.len()), (world, 3 * 32));
-    let stable = added.begin(&config, String::new(), |_| NodeUuid::ANY);
+    let stable = added.starting_config(&config, String::new(), |_| NodeUuid::ANY);
     let stable = stable
-        .switch_reads(|_| NodeUuid::ANY)
+        .switch_reads_to_new_ring(|_| NodeUuid::ANY)
         .complete_change(|_| NodeUuid::ANY);
 
     let leave = |site| (0..3).map(move |at| Change::Leave(format!("{site}{at}")));
@@ -172,15 +172,16 @@ fn site_can_be_added_and_removed_with_placement_change() {
             .contains("bucket \"home\"")
     );
     changes.push(placement("world", "eu=3"));
-    let removed = plan(&stable, &buckets, &changes)
-        .unwrap()
-        .begin(&stable, String::new(), |_| NodeUuid::ANY);
-    let switched = removed.switch_reads(|_| NodeUuid::ANY);
+    let removed =
+        plan(&stable, &buckets, &changes)
+            .unwrap()
+            .starting_config(&stable, String::new(), |_| NodeUuid::ANY);
+    let switched = removed.switch_reads_to_new_ring(|_| NodeUuid::ANY);
     assert_eq!(switched.history["us"].vacated_epoch, switched.epoch);
     assert_eq!(
         (
-            switched.retired_directories(Some("us")),
-            switched.retired_directories(Some("eu"))
+            switched.retired_data_dir_count(Some("us")),
+            switched.retired_data_dir_count(Some("eu"))
         ),
         (3, 0)
     );
@@ -193,7 +194,7 @@ fn site_can_be_added_and_removed_with_placement_change() {
 #[test]
 fn invalid_placement_is_rejected_with_reason() {
     let config = initial_config(&[("eu", 6), ("us", 2)]);
-    let default = config.ring.placement("default").unwrap();
+    let default = config.ring.placement_by_name("default").unwrap();
     let bucket = |target| Change::Bucket("b".to_owned(), target);
     for (change, reason) in [
         (

@@ -8,15 +8,15 @@ mod health;
 mod help;
 mod import;
 mod init;
+mod invalid_requests;
 mod joining;
-mod lifecycle;
 mod maintenance;
 mod network_partitions;
+mod old_release_compatibility;
+mod process_lifecycle;
 mod queries;
 mod readme;
 mod redis;
-mod rejections;
-mod releases;
 mod tutorial;
 
 use std::{ffi::OsStr, fs, os::unix::ffi::OsStrExt as _, thread};

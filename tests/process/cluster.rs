@@ -4,11 +4,11 @@
 
 mod client_library;
 mod handoff;
-mod host_names;
 mod redis_documents;
 mod redis_guarantees;
 mod redis_pubsub;
 mod redis_script_recursion;
+mod unresolvable_host_names;
 
 use std::time::Instant;
 

@@ -1,6 +1,6 @@
 //! The server over real QUIC: startup, shutdown, and responses to raw frames.
 
-mod cancel_and_push;
+mod cancellation_and_server_push;
 
 use std::{
     env, fs,

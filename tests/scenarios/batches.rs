@@ -2,7 +2,7 @@
 
 use quorate_sim::{
     Options,
-    clients::history::OpIndex,
+    misbehaving_clients::history::OpIndex,
     test_cluster::{RequestResult, TestCluster},
 };
 use quorate_wire::{Condition, ErrorCode};
@@ -84,7 +84,7 @@ fn put_after_read_of_absent_key_skips_disk_read() {
 }
 
 #[test]
-fn single_put_retries_after_bulk_write_crash_apply_each_key_once() {
+fn put_retries_after_crash_in_write_batch_apply_each_key_once() {
     for ms in [2, 4, 50] {
         let (mut cluster, puts) = cluster_and_puts(ms);
         let world = &mut cluster.world;

@@ -39,7 +39,7 @@ fn apply_change(
     cluster: &mut TestCluster,
     change: BulkLoadChange,
 ) -> Result<BucketInfo, ErrorCode> {
-    change_bucket(cluster, BucketChange::BulkLoad(change))
+    change_bucket(cluster, BucketChange::Load(change))
 }
 
 fn write(
@@ -285,7 +285,7 @@ fn write_with_stale_bulk_load_ticket_or_bucket_id_is_rejected() {
 #[test]
 fn overlapping_bulk_loads_get_distinct_tickets() {
     let cluster = &mut with_old_generation(6_121, 0, 3);
-    let begin = BucketChange::BulkLoad(BulkLoadChange::Begin {
+    let begin = BucketChange::Load(BulkLoadChange::Begin {
         source: "one".into(),
         lease_ms: 20_000,
     });

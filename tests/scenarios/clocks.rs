@@ -71,7 +71,10 @@ fn temporary_clock_jump_affects_only_keys_written_during_it() {
                 .moment(cluster.world.now)
                 .wall_ms;
             assert!(timestamp < ahead);
-            assert!(timestamp.ms() < now_ms + 11_000, "{restarted}: {timestamp}");
+            assert!(
+                timestamp.unix_ms() < now_ms + 11_000,
+                "{restarted}: {timestamp}"
+            );
         }
         for node in 0..all {
             cluster.world.crash(node, None);

@@ -235,15 +235,15 @@ fn only_creating_increment_may_set_counter_expiry() {
 fn fallback_forwards_increment_to_reachable_owner() {
     let mut hits = CounterFixture::new(0);
     // Cut off from the owners, the first fallback increments locally, but the second forwards to the first.
-    let mut sums = Vec::new();
+    let mut hint_counts = Vec::new();
     for node in hits.fallbacks.clone() {
         hits.cut_links(&[node], &hits.owners.clone());
         let hinted = (0..10).map(|_| hits.add(node, 1).hinted);
-        sums.push(hinted.sum::<u8>());
+        hint_counts.push(hinted.sum::<u8>());
         hits.heal();
     }
-    sums.sort_unstable();
-    assert_eq!(sums, [0, 20]);
+    hint_counts.sort_unstable();
+    assert_eq!(hint_counts, [0, 20]);
     assert_eq!(hits.value(), Some(21));
     assert!(hits.shard_count() <= 4);
 }

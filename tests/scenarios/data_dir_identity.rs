@@ -2,7 +2,7 @@
 
 use quorate_core::storage::{
     Table,
-    identity::{Identity, META_IDENTITY_KEY},
+    data_dir_identity::{Identity, META_IDENTITY_KEY},
 };
 use quorate_ring::NodeUuid;
 use quorate_sim::{test_cluster::TestCluster, world::World};
@@ -21,7 +21,7 @@ fn uuid(world: &World, node: usize) -> NodeUuid {
 
 fn is_uuid_in_ring(world: &World, node: usize) -> bool {
     let id = world.processes[node].id;
-    world.rings.newest().directory(id) == Some(uuid(world, node))
+    world.rings.newest().member_data_dir_id(id) == Some(uuid(world, node))
 }
 
 /// A member with an empty data directory counts towards write quorums immediately, but towards read quorums

@@ -159,8 +159,11 @@ fn reads_succeed_when_full_replica_rejects_read_repair() {
     for full in owners {
         cluster.wait(1_500);
         cluster.world.processes[full].disk.set_full(true);
-        for asked in owners.into_iter().filter(|asked| *asked != full) {
-            let (op, changed) = cluster.put(asked, KEY, Some(response.context()));
+        for coordinator in owners
+            .into_iter()
+            .filter(|coordinator| *coordinator != full)
+        {
+            let (op, changed) = cluster.put(coordinator, KEY, Some(response.context()));
             for node in owners {
                 assert_eq!(cluster.get(node, KEY, 2).ops(), [op]);
             }
@@ -406,10 +409,10 @@ fn absent_key_stops_counting_as_corrupt_after_refill() {
     cluster.wait(11_000);
     cluster.world.network.restore_links();
     cluster.wait(10_000);
-    let levels = cluster.world.processes[a].gauges();
+    let gauges = cluster.world.processes[a].gauges();
     assert!(
-        levels
+        gauges
             .iter()
-            .any(|level| level.name == "damages" && level.value == 0)
+            .any(|gauge| gauge.name == "damages" && gauge.value == 0)
     );
 }

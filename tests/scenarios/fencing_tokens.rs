@@ -9,7 +9,7 @@ use quorate_sim::{
         TestCluster,
         admin::{NodeChange, commit},
     },
-    world::key_layout::TOKEN_SEED,
+    world::key_owners::TOKEN_SEED,
 };
 use quorate_store::memory::DiskImage;
 use quorate_wire::{
@@ -46,7 +46,7 @@ fn with_replicas(n: u8) -> (TestCluster, Vec<usize>) {
     cluster.fill_bucket(0, BUCKET, n, 0);
     let config = cluster.config();
     let owners = config.ring.owners(
-        Token::of(TOKEN_SEED, BUCKET, KEY.as_bytes()),
+        Token::for_key(TOKEN_SEED, BUCKET, KEY.as_bytes()),
         Placement::new(n),
     );
     let mut nodes: Vec<usize> = (0..5).collect();
@@ -73,10 +73,7 @@ fn fencing_tokens_increase_after_home_site_loss() {
     cluster.wait(4_000);
     assert_eq!([(); 3].map(|()| next_token(&mut cluster, 0)), [2, 3, 4]);
     cluster.world.lose_site(0);
-    cluster
-        .world
-        .heal_and_check()
-        .expect("the site is removed");
+    cluster.world.heal_and_check().expect("the site is removed");
     let next = next_token(&mut cluster, 3);
     assert!(4 < next && next < 1 << 53, "{next}");
     assert_eq!(next_token(&mut cluster, 3), next + 1);

@@ -224,9 +224,9 @@ fn write_concurrent_with_gc_survives() {
         let pause = (seed - 340) * 250_000;
         let is_gc_waiting = |cluster: &TestCluster| {
             cluster.world.processes.iter().any(|process| {
-                let levels = process.gauges().into_iter();
-                let mut levels = levels.filter(|level| level.name == "gc_waiting");
-                levels.any(|level| level.value > 0)
+                let gauges = process.gauges().into_iter();
+                let mut gauges = gauges.filter(|gauge| gauge.name == "gc_waiting");
+                gauges.any(|gauge| gauge.value > 0)
             })
         };
         while !is_gc_waiting(&cluster) {

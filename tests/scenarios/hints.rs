@@ -2,7 +2,8 @@
 //! delivery. Fallbacks never reuse a dot.
 
 use quorate_sim::{
-    Options, clients::history::ReadContext, oracle::ExemptionCounts, test_cluster::TestCluster,
+    Options, misbehaving_clients::history::ReadContext, oracle::ExemptionCounts,
+    test_cluster::TestCluster,
 };
 use quorate_store::memory::DiskImage;
 use quorate_wire::Condition;
@@ -197,7 +198,11 @@ fn full_fallback_rejects_new_hints_and_keeps_old_ones() {
     let [a, b, c] = owners(&cluster);
     kill(&mut cluster, &[b, c]);
     let (first, response) = cluster.put(a, KEY, None);
-    assert_eq!(response.ops(), [first], "each fallback has space for one hint");
+    assert_eq!(
+        response.ops(),
+        [first],
+        "each fallback has space for one hint"
+    );
     cluster.wait(200);
     assert_eq!(total_hints(&cluster), 2);
     let before = cluster.world.limit_hits;

@@ -19,7 +19,7 @@
 //! | keys from backups | `restores` |
 //! | several sites | `sites` |
 //! | large clusters | `scale` |
-//! | paths that few seeds reach | `rare_paths` |
+//! | paths that few seeds reach | `rare_path_regressions` |
 //! | large values | `reads` |
 //! | delta replication | `deltas` |
 //! | strong keys while members join, leave, and are lost | `strong_keys` |
@@ -35,7 +35,7 @@
 //! | 41 | `counters`, and the counter oracle in every run with counters |
 //! | JSON that merges field by field | `documents` |
 //! | waiters, and the cursors of feeds | `feeds` |
-//! | the cost of querying and repairing collections | `collections` |
+//! | the cost of querying and repairing collections | `collection_costs` |
 //!
 //! Quorate does not tolerate a disk that acknowledges a write but keeps the old version (the other half of
 //! case 27), because the node may then reuse a dot. To simulate such a disk, use `--extras lying_disk`.
@@ -43,45 +43,45 @@
 use quorate_sim::{Options, test_cluster::TestCluster};
 use quorate_wire::{Condition, ErrorCode};
 
-mod access;
+mod access_revocation;
 mod anti_entropy;
 mod availability;
+mod background_expiry;
 mod batches;
 mod buckets;
 mod bulk_loads;
-mod clients;
 mod clocks;
-mod collections;
+mod collection_costs;
 mod counters;
 mod data_dir_identity;
-mod deltas;
+mod data_type_storage;
+mod delta_replication;
 mod disk_faults;
 mod documents;
-mod expiry_schedule;
 mod feeds;
 mod fencing_tokens;
 mod gc;
 mod hanging_disk_reads;
 mod hints;
-mod lost_ranges;
-mod maintenance;
+mod large_clusters;
 mod membership;
+mod misbehaving_clients;
 mod network;
 mod network_partitions;
 mod node_admission;
-mod quarantine;
-mod rare_paths;
+mod rare_path_regressions;
 mod reads;
 mod rebuilt_nodes;
 mod restores;
 mod retries;
 mod ring_changes;
-mod scale;
+mod scrub_and_verify;
 mod sessions;
 mod sites;
+mod stale_data_quarantine;
 mod strong_keys;
 mod unopenable_store;
-mod update_operations;
+mod unrecoverable_ranges;
 mod upgrade;
 mod zones;
 

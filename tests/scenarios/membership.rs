@@ -48,8 +48,8 @@ fn member_is_found_at_new_address() {
     let a = cluster.owner(KEY, 0);
     let b = cluster.owner(KEY, 1);
     let (first, _) = cluster.put(a, KEY, None);
-    for position in ["10.0.0.7:7400", "10.0.0.8:7400", "127.0.0.1:7400"] {
-        change_address(&mut cluster, b, position);
+    for new_address in ["10.0.0.7:7400", "10.0.0.8:7400", "127.0.0.1:7400"] {
+        change_address(&mut cluster, b, new_address);
         cluster.wait(8_000);
         assert_eq!(member_state(&cluster, a, b), Some(MemberState::Down));
         cluster.world.start(b);
@@ -57,7 +57,7 @@ fn member_is_found_at_new_address() {
         for observer in 0..5 {
             assert_eq!(
                 address(&cluster, observer, b),
-                position,
+                new_address,
                 "as n{} sees it",
                 observer + 1
             );
@@ -72,7 +72,7 @@ fn member_is_found_at_new_address() {
         cluster.wait(3_000);
         cluster.world.start(a);
         cluster.wait(5_000);
-        assert_eq!(address(&cluster, a, b), position, "it is on disk");
+        assert_eq!(address(&cluster, a, b), new_address, "it is on disk");
     }
     assert_eq!(cluster.get(b, KEY, 3).ops(), [first]);
     cluster.finish();
@@ -129,7 +129,7 @@ fn dead_pending_member_is_eventually_forgotten() {
         .collect();
     assert!(left.is_empty(), "all have forgotten it: {left:?}");
     let moment = cluster.world.processes[0].clock.moment(cluster.world.now);
-    let member = quorate_sim::world::key_layout::KeyLayout::member(
+    let member = quorate_sim::world::key_owners::KeyLayout::member(
         &cluster.world.processes[spare].name.clone(),
     );
     let machine = cluster.world.processes[0]

@@ -2,8 +2,8 @@
 
 use quorate_core::{
     cluster::pending_members::JoinResponse,
-    effect::api::Output,
-    message::{Message, RpcId, ring::RingMessage},
+    effect::node_io::Output,
+    message::{Message, RpcId, ring_change::RingMessage},
 };
 use quorate_ring::{NodeId, Ring};
 use quorate_sim::{
@@ -11,7 +11,7 @@ use quorate_sim::{
         TestCluster,
         admin::{NodeChange, commit},
     },
-    world::key_layout::KeyLayout,
+    world::key_owners::KeyLayout,
 };
 use quorate_wire::{Request, Response, RingRequest};
 
@@ -19,16 +19,21 @@ fn request_join(cluster: &mut TestCluster, through: usize, name: &str) -> JoinRe
     let process = &mut cluster.world.processes[through];
     let moment = process.clock.moment(cluster.world.now);
     let machine = process.machine.as_mut().expect("it runs");
-    let welcome = machine.handle_join_request(moment, &KeyLayout::member(name));
+    let response = machine.handle_join_request(moment, &KeyLayout::member(name));
     cluster.world.handle_outputs(through);
-    welcome.expect("any node may request to join")
+    response.expect("any node may request to join")
 }
 
-fn deliver_join_reply(cluster: &mut TestCluster, node: usize, from: &str, welcome: &JoinResponse) {
+fn deliver_join_response(
+    cluster: &mut TestCluster,
+    node: usize,
+    from: &str,
+    response: &JoinResponse,
+) {
     let process = &mut cluster.world.processes[node];
     let moment = process.clock.moment(cluster.world.now);
     let machine = process.machine.as_mut().expect("it runs");
-    machine.handle_join_response(moment, NodeId::of_name(from), welcome);
+    machine.handle_join_response(moment, NodeId::from_name(from), response);
     cluster.world.handle_outputs(node);
     cluster.wait(1_000);
 }
@@ -47,7 +52,7 @@ fn outputs_for_message(
         id: RpcId(0),
         message,
     };
-    machine.handle_message(moment, NodeId::of_name(from), message);
+    machine.handle_message(moment, NodeId::from_name(from), message);
     std::iter::from_fn(|| machine.poll_output()).collect()
 }
 
@@ -55,20 +60,20 @@ fn outputs_for_message(
 fn assert_ignored(cluster: &mut TestCluster, name: &str) {
     let forged = cluster
         .config()
-        .with_directories(&[], "forged".to_owned())
+        .with_data_dir_ids(&[], "forged".to_owned())
         .to_bytes();
     for node in 0..4 {
         assert!(
             !cluster.world.processes[node]
                 .peer_addresses
-                .contains_key(&NodeId::of_name(name))
+                .contains_key(&NodeId::from_name(name))
         );
         for message in [
             RingMessage::FetchConfig,
             RingMessage::ClusterConfig(forged.clone().into()),
         ] {
-            let effects = outputs_for_message(cluster, node, name, message);
-            assert!(effects.is_empty(), "{effects:?}");
+            let outputs = outputs_for_message(cluster, node, name, message);
+            assert!(outputs.is_empty(), "{outputs:?}");
         }
     }
 }
@@ -90,7 +95,7 @@ fn new_node_is_ignored_unless_its_join_is_staged() {
     cluster.stage(2, &[(NodeChange::Join, 5)]);
     restart(&mut cluster, 1);
     for node in 0..5 {
-        let effects = outputs_for_message(&mut cluster, node, "n6", RingMessage::FetchConfig);
+        let outputs = outputs_for_message(&mut cluster, node, "n6", RingMessage::FetchConfig);
         let is_response = |output: &Output| {
             matches!(
                 output,
@@ -103,7 +108,7 @@ fn new_node_is_ignored_unless_its_join_is_staged() {
                 }
             )
         };
-        assert!(effects.iter().any(is_response), "{effects:?}");
+        assert!(outputs.iter().any(is_response), "{outputs:?}");
     }
 
     cluster
@@ -135,7 +140,7 @@ fn removed_node_is_ignored_until_staged_and_then_hands_off_records() {
     };
     let ring = Ring::from_bytes(&reply.ring).expect("a ring");
     let listed = ring
-        .member(NodeId::of_name("n5"))
+        .member(NodeId::from_name("n5"))
         .expect("its data still moves");
     assert_ne!(listed.address, cluster.world.processes[4].address);
     cluster.wait(20_000);
@@ -147,16 +152,16 @@ fn removed_node_is_ignored_until_staged_and_then_hands_off_records() {
         .ring_request(0, commit(&digest))
         .expect("the commit succeeds");
     cluster.wait(20_000);
-    let mut welcome = request_join(&mut cluster, 0, "n5");
-    deliver_join_reply(&mut cluster, 4, "n1", &welcome);
+    let mut response = request_join(&mut cluster, 0, "n5");
+    deliver_join_response(&mut cluster, 4, "n1", &response);
     restart(&mut cluster, 1);
     assert_ignored(&mut cluster, "n5");
     let agreed = cluster.config();
-    welcome.config = agreed
-        .with_directories(&[], "forged".to_owned())
+    response.config = agreed
+        .with_data_dir_ids(&[], "forged".to_owned())
         .to_bytes()
         .into();
-    deliver_join_reply(&mut cluster, 1, "n5", &welcome);
+    deliver_join_response(&mut cluster, 1, "n5", &response);
     assert_eq!(cluster.config(), agreed);
     assert!(records_on_others(&cluster) < KEYS);
 
@@ -179,8 +184,8 @@ fn isolated_member_catches_up_through_join_request() {
     }
     cluster.wait(20_000);
     cluster.fill_bucket(0, "b0", 3, 0);
-    let welcome = request_join(&mut cluster, 0, "n5");
-    deliver_join_reply(&mut cluster, 4, "n9", &welcome);
+    let response = request_join(&mut cluster, 0, "n5");
+    deliver_join_response(&mut cluster, 4, "n9", &response);
     let machine = cluster.world.processes[4]
         .machine
         .as_ref()

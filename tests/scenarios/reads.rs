@@ -1,6 +1,8 @@
 //! Reads and listings of large values, which are transferred at most once, and reads from slow replicas.
 
-use quorate_sim::{Options, oracle::observe::digests::DigestCounts, test_cluster::TestCluster};
+use quorate_sim::{
+    Options, oracle::observe::digest_read_counts::DigestCounts, test_cluster::TestCluster,
+};
 
 const KEY: u32 = 0;
 const LARGE_BYTES: usize = 64 << 10;
@@ -27,9 +29,9 @@ fn count_responses<T>(
 }
 
 /// Returns the total bytes that replicas send for one read of a 64 KiB value with quorum `r`.
-fn read_response_bytes(full_max: u32, at_owner: bool, r: u8) -> u64 {
+fn read_response_bytes(digest_threshold: u32, at_owner: bool, r: u8) -> u64 {
     let mut options = Options::fault_free(61);
-    options.limits.digest_threshold = full_max;
+    options.limits.digest_threshold = digest_threshold;
     let mut cluster = TestCluster::with_options(options);
     let owners = [0, 1, 2].map(|position| cluster.owner(KEY, position));
     let other = (0..5).find(|node| !owners.contains(node));

@@ -8,7 +8,7 @@ use quorate_core::{
 use quorate_sim::{test_cluster::TestCluster, world::clock::unix_ms};
 use quorate_wire::{
     BucketChange, BucketOptions, Condition, ErrorBody, ErrorCode, GetReply, GetRequest, Limit,
-    Mode, Request, Response, UpdateKind, WriteReply, WriteRequest, WriterPool,
+    Mode, OpIdAllocator, Request, Response, UpdateKind, WriteReply, WriteRequest,
 };
 
 const MODES: [Mode; 4] = [Mode::Siblings, Mode::Lww, Mode::Strong, Mode::Counter];
@@ -18,7 +18,7 @@ const BUCKET: &str = "retried";
 struct RetryFixture {
     cluster: TestCluster,
     mode: Mode,
-    writers: WriterPool,
+    writers: OpIdAllocator,
     id_counter: u64,
     context: Option<Bytes>,
 }
@@ -42,7 +42,7 @@ impl RetryFixture {
         Self {
             cluster,
             mode,
-            writers: WriterPool::default(),
+            writers: OpIdAllocator::default(),
             id_counter: 0,
             context: None,
         }
@@ -56,7 +56,7 @@ impl RetryFixture {
     fn next_op_id(&mut self, skew_ms: i64) -> u128 {
         self.id_counter += 1;
         let date_ms = unix_ms(self.cluster.world.now).saturating_add_signed(skew_ms);
-        self.writers.begin(date_ms, || self.id_counter)
+        self.writers.allocate_op_id(date_ms, || self.id_counter)
     }
 
     /// Builds a write as an HTTP client would, with a version 7 UUID from a clock that is `skew_ms` ahead.
@@ -116,7 +116,8 @@ impl RetryFixture {
             let id = self.next_op_id(0);
             let write = self.write(id, 1);
             let reply = self.send(0, &write).expect("no fault");
-            self.writers.end(id, Ok(&Response::Written(reply)));
+            self.writers
+                .release_op_id(id, Ok(&Response::Written(reply)));
             first.get_or_insert(write);
         }
         first.expect("at least one write")

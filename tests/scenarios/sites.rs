@@ -195,11 +195,8 @@ fn partitioned_site_serves_after_full_restart() {
             .processes
             .iter()
             .filter_map(|process| process.machine.as_ref());
-        assert!(
-            machines
-                .all(|node| node.view().is_accepted_by_site_only()
-                    && !node.view().is_authoritative())
-        );
+        assert!(machines.all(|node| node.view().is_accepted_by_site_only()
+            && !node.view().is_data_directory_trusted()));
         // Owners registered only within their site serve a strong key only if it has no remote replicas.
         assert_eq!(
             put(&mut cluster, EU, STRONG_BUCKET, None).0.is_none(),

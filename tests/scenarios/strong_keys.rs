@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_core::effect::event::Event;
+use quorate_core::effect::observability_event::Event;
 use quorate_ring::{ClusterConfig, NodeId, Phase, Placement, Token};
 use quorate_sim::{
     Options,
-    process::Process,
+    simulated_node::Process,
     test_cluster::{
         TestCluster,
         admin::{NodeChange, commit},
@@ -61,10 +61,10 @@ impl AppendLogs {
 
     /// Returns whether a majority of the key's old owners is up, and also a majority of its new owners.
     fn has_majorities(&self, config: &ClusterConfig, key: &[u8]) -> bool {
-        let token = Token::of(config.ring.seed(), BUCKET, key);
+        let token = Token::for_key(config.ring.seed(), BUCKET, key);
         let processes = &self.cluster.world.processes;
         let is_up = |id: &&NodeId| processes.iter().any(|node| node.id == **id && node.is_up());
-        let mut rings = [config.read_ring()]
+        let mut rings = [config.ring_for_reads()]
             .into_iter()
             .chain(config.write_only_ring());
         rings.all(|ring| {
@@ -341,7 +341,10 @@ fn joining_member_wiped_after_voting_registers_new_data_dir() {
         let after = logs.cluster.config();
         let id = logs.cluster.world.processes[3].id;
         assert_eq!(after.epoch.get(), before.epoch.get() + 1);
-        assert_ne!(after.strong_directory(id), before.strong_directory(id));
+        assert_ne!(
+            after.data_dir_id_for_strong_keys(id),
+            before.data_dir_id_for_strong_keys(id)
+        );
         logs.check_all_keys(Phase::Moving);
         logs.cluster.world.start(1);
         logs.cluster.wait_until_settled();
@@ -533,7 +536,7 @@ fn proposer_reports_limit_that_caused_rejection() {
 fn strong_read_is_hedged_when_preferred_replica_pauses() {
     let mut cluster = TestCluster::new(460);
     cluster.fill_bucket(0, BUCKET, 3, 1);
-    let token = Token::of(cluster.config().ring.seed(), BUCKET, b"0");
+    let token = Token::for_key(cluster.config().ring.seed(), BUCKET, b"0");
     let owners = cluster.config().ring.owners(token, Placement::new(3));
     let number = |id| {
         cluster
@@ -569,6 +572,6 @@ fn strong_read_is_hedged_when_preferred_replica_pauses() {
         .as_ref()
         .unwrap()
         .view();
-    assert!(view.hedging().hedged() > 0);
+    assert!(view.hedged_read_stats().hedged_count() > 0);
     cluster.finish();
 }

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use quorate_core::{
     cluster::{
         pending_members::JoinResponse,
-        unopenable_store::{RebuildBlocker, check_rebuild},
+        unopenable_store::{RebuildBlocker, check_rebuild_is_safe},
     },
-    storage::{BucketId, Table, gap::Gap},
+    storage::{BucketId, Table, lost_range::Gap},
 };
 use quorate_ring::NodeId;
 use quorate_sim::{
@@ -16,7 +16,7 @@ use quorate_sim::{
         TestCluster,
         admin::{NodeChange, commit},
     },
-    world::{key_layout::KeyLayout, rng::Rng},
+    world::{key_owners::KeyLayout, rng::Rng},
 };
 
 const KEYS: u32 = 8;
@@ -48,12 +48,12 @@ fn collect_member_reports(
         let process = &mut cluster.world.processes[peer];
         let moment = process.clock.moment(cluster.world.now);
         if let Some(machine) = &mut process.machine {
-            let response = machine.handle_unopenable_report(
+            let response = machine.handle_peer_store_unopenable(
                 moment,
                 &KeyLayout::member(&node_name(node)),
                 "corrupt",
             );
-            responses.extend(response.ok().map(|welcome| (process.id, welcome)));
+            responses.extend(response.ok().map(|reply| (process.id, reply)));
             cluster.world.handle_outputs(peer);
         }
     }
@@ -66,7 +66,7 @@ fn start_unopenable(cluster: &mut TestCluster, node: usize) -> Result<(), Rebuil
     cluster.world.crash(node, None);
     let responses = collect_member_reports(cluster, node);
     let processes = &cluster.world.processes;
-    check_rebuild(processes[node].id, &responses)?;
+    check_rebuild_is_safe(processes[node].id, &responses)?;
     for key in processes[node].disk.keys(Table::Objects) {
         let running = processes.iter().filter(|process| process.is_up());
         let copies = running.filter(|process| process.disk.synced(Table::Objects, &key).is_some());
@@ -123,7 +123,11 @@ fn unopenable_store_is_kept_while_other_replica_is_empty() {
     assert_eq!(start_unopenable(&mut cluster, 1), Ok(()));
     cluster.world.crash(0, None);
     cluster.wait(15_000);
-    assert!(!cluster.config().is_suspended(cluster.world.processes[1].id));
+    assert!(
+        !cluster
+            .config()
+            .is_suspended_for_rebuild(cluster.world.processes[1].id)
+    );
     assert_eq!(
         start_unopenable(&mut cluster, 0),
         Err(RebuildBlocker::NotServing(node_name(1)))
@@ -138,7 +142,7 @@ fn unopenable_store_is_kept_only_if_peer_lost_shared_range() {
     let outside = (0..5).find(|node| ![a, b, c].contains(node)).unwrap();
     let responses = collect_member_reports(&mut cluster, outside);
     assert_eq!(
-        check_rebuild(cluster.world.processes[outside].id, &responses),
+        check_rebuild_is_safe(cluster.world.processes[outside].id, &responses),
         Ok(())
     );
     assert_eq!(
@@ -159,7 +163,7 @@ fn empty_lost_range_does_not_delay_rebuild_of_unopenable_store() {
         .machine
         .as_mut()
         .unwrap()
-        .handle_gaps(process.disk.gaps());
+        .handle_lost_ranges(process.disk.gaps());
     assert_eq!(start_unopenable(&mut cluster, 0), Ok(()));
     assert_fully_replicated(cluster);
 }
@@ -203,7 +207,7 @@ fn unopenable_store_is_kept_if_replica_sends_no_report() {
     let mut responses = collect_member_reports(&mut cluster, 0);
     responses.get_mut(&old).unwrap().report = None;
     assert_eq!(
-        check_rebuild(me, &responses),
+        check_rebuild_is_safe(me, &responses),
         Err(RebuildBlocker::OldRelease(node_name(2)))
     );
 }

@@ -24,7 +24,7 @@ const HEAVY_LOSS: f64 = 0.3;
 
 /// Messages and bytes that each node sends per second.
 fn traffic_per_node(count: usize, loss: f64) -> (f64, f64) {
-    let mut world = GossipWorld::new(count, loss, Config::lan(), 5);
+    let mut world = GossipWorld::new(count, loss, Config::for_lan(), 5);
     // Let the initial gossip about all members die down before measuring.
     world.run(Duration::from_mins(4));
     let before = (world.messages_sent, world.bytes_sent);
@@ -55,7 +55,7 @@ fn gossip_traffic_per_node_does_not_grow_with_cluster_size() {
 
 /// Returns how long after a node's death half of the other nodes, and all of them, consider it down.
 fn detection_times(count: usize, loss: f64) -> (Duration, Option<Duration>) {
-    let mut world = GossipWorld::new(count, loss, Config::lan(), 7);
+    let mut world = GossipWorld::new(count, loss, Config::for_lan(), 7);
     world.run(Duration::from_secs(20));
     let dead = count / 2;
     let died = world.now;
@@ -92,7 +92,7 @@ fn dead_node_is_detected_by_all_members() {
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn live_nodes_are_all_up_after_heavy_packet_loss_ends() {
     for count in CLUSTER_SIZES {
-        let mut world = GossipWorld::new(count, 0.0, Config::lan(), 7);
+        let mut world = GossipWorld::new(count, 0.0, Config::for_lan(), 7);
         world.run(Duration::from_mins(2));
         world.loss_rate = HEAVY_LOSS;
         let mut wrong = 0;
@@ -146,10 +146,10 @@ fn false_alarms_with_starved_nodes(config: Config) -> (usize, usize) {
 
 #[test]
 fn cpu_starved_nodes_cause_few_false_suspicions() {
-    let with = false_alarms_with_starved_nodes(Config::lan());
+    let with = false_alarms_with_starved_nodes(Config::for_lan());
     let without = false_alarms_with_starved_nodes(Config {
         health_score_max: 0,
-        ..Config::lan()
+        ..Config::for_lan()
     });
     println!(
         "5 of 50 processes starved for two minutes: {} suspicions and {} false downs of healthy \
@@ -163,7 +163,7 @@ fn cpu_starved_nodes_cause_few_false_suspicions() {
 
 #[test]
 fn long_paused_node_suspects_no_healthy_peers() {
-    let mut world = GossipWorld::new(20, 0.0, Config::lan(), 3);
+    let mut world = GossipWorld::new(20, 0.0, Config::for_lan(), 3);
     world.run(Duration::from_secs(10));
     world.pause(4);
     world.run(Duration::from_secs(40));

@@ -11,8 +11,8 @@ use quorate_sim::{
 };
 
 fn assert_no_violation(summary: &Summary) {
-    if let Some((plan, violation)) = summary.violations.first() {
-        panic!("{violation}\n{summary}\n{plan}");
+    if let Some((spec, violation)) = summary.violations.first() {
+        panic!("{violation}\n{summary}\n{spec}");
     }
 }
 
@@ -21,12 +21,12 @@ fn assert_no_violation(summary: &Summary) {
 fn first_seeds_pass_with_and_without_message_encoding() {
     let mut summary = Summary::default();
     for seed in 0..10 {
-        let plan = RunSpec {
+        let spec = RunSpec {
             seconds: Some(10),
             ..RunSpec::new(seed)
         };
-        let report = summary.run(plan, false);
-        summary.rerun_unencoded(plan, &report);
+        let report = summary.run(spec, false);
+        summary.rerun_unencoded(spec, &report);
     }
     assert_no_violation(&summary);
     assert!(summary.acknowledged > 1_000, "{summary}");
@@ -73,13 +73,13 @@ fn shifting_all_wall_clocks_changes_no_outcome() {
 
 #[test]
 fn same_seed_gives_identical_run() {
-    let plan = RunSpec {
+    let spec = RunSpec {
         seconds: Some(5),
         ..RunSpec::new(4)
     };
     let mut summary = Summary::default();
-    let first = summary.run(plan, false);
-    let second = summary.run(plan, false);
+    let first = summary.run(spec, false);
+    let second = summary.run(spec, false);
     assert_no_violation(&summary);
     assert_eq!((first.hash, first.events), (second.hash, second.events));
 }

@@ -2,10 +2,10 @@
 //! modules trigger faults on specific cluster activity.
 
 mod corruption;
+mod critical_moments;
 mod disk_loss;
 mod injection;
 pub mod nemesis;
 pub(crate) mod node_loss;
 mod site_loss;
 mod sites;
-mod targeted;

@@ -17,8 +17,8 @@ pub mod model_check;
 pub mod mutation;
 pub mod options;
 pub mod oracle;
-pub mod process;
 pub mod run;
+pub mod simulated_node;
 pub mod test_cluster;
 pub mod world;
 

@@ -26,7 +26,7 @@ use quorate_sim::{
         shrink,
         soak::{SoakOptions, Summary, hashes, soak},
     },
-    test_cluster::{TestCluster, scale::IdleCost},
+    test_cluster::{TestCluster, large_clusters::IdleCost},
 };
 
 #[global_allocator]
@@ -161,7 +161,7 @@ struct RunArguments {
 }
 
 impl RunArguments {
-    fn plan(&self) -> Option<RunSpec> {
+    fn spec(&self) -> Option<RunSpec> {
         Some(RunSpec {
             seconds: self
                 .seconds
@@ -176,8 +176,8 @@ impl RunArguments {
 
 fn main() -> ExitCode {
     match Cli::parse().verb {
-        SimCommand::Run { run, trace, shrink } => match run.plan() {
-            Some(plan) => run_once(plan, trace, shrink),
+        SimCommand::Run { run, trace, shrink } => match run.spec() {
+            Some(spec) => run_once(spec, trace, shrink),
             None => unknown_extras(),
         },
         SimCommand::Soak {
@@ -187,9 +187,9 @@ fn main() -> ExitCode {
             seed,
             no_shrink,
         } => print_summary(&run_many(minutes, seeds, jobs, seed), !no_shrink),
-        SimCommand::Meta { run } => run.plan().map_or_else(unknown_extras, run_twice),
+        SimCommand::Meta { run } => run.spec().map_or_else(unknown_extras, run_twice),
         SimCommand::Replay { line, trace } => match RunSpec::from_line(&line.join(" ")) {
-            Ok(plan) => run_once(plan, trace, false),
+            Ok(spec) => run_once(spec, trace, false),
             Err(error) => {
                 print_error(&error.to_string());
                 ExitCode::from(2)
@@ -256,12 +256,12 @@ fn unknown_extras() -> ExitCode {
     ExitCode::from(2)
 }
 
-fn run_once(plan: RunSpec, trace: bool, shrink: bool) -> ExitCode {
+fn run_once(spec: RunSpec, trace: bool, shrink: bool) -> ExitCode {
     let started = Instant::now();
     let mut summary = Summary::default();
-    let report = summary.run(plan, trace);
-    if plan.encode && !trace {
-        summary.rerun_unencoded(plan, &report);
+    let report = summary.run(spec, trace);
+    if spec.encode && !trace {
+        summary.rerun_unencoded(spec, &report);
     }
     summary.wall_time = started.elapsed();
     print_summary(&summary, shrink)
@@ -293,19 +293,19 @@ fn run_many(minutes: Option<u64>, seeds: Option<u64>, jobs: usize, seed: Option<
     })
 }
 
-fn run_twice(plan: RunSpec) -> ExitCode {
+fn run_twice(spec: RunSpec) -> ExitCode {
     let mut summary = Summary::default();
-    let first = summary.run(plan, false);
-    let second = summary.run(plan, false);
+    let first = summary.run(spec, false);
+    let second = summary.run(spec, false);
     print_line(&format!(
         "seed {}: {:016x} after {} events, then {:016x} after {}",
-        plan.seed, first.hash, first.events, second.hash, second.events
+        spec.seed, first.hash, first.events, second.hash, second.events
     ));
     if first.hash == second.hash && first.events == second.events {
         return ExitCode::SUCCESS;
     }
     print_line("determinism (W18) broken: two runs of one seed differ");
-    print_line(&plan.to_string());
+    print_line(&spec.to_string());
     ExitCode::from(1)
 }
 
@@ -358,17 +358,17 @@ fn print_summary(summary: &Summary, shrink: bool) -> ExitCode {
         print_line(&violation.to_string());
     }
     print_line(&summary.to_string());
-    let Some((plan, violation)) = summary.violations.first() else {
+    let Some((spec, violation)) = summary.violations.first() else {
         return ExitCode::SUCCESS;
     };
-    print_line(&plan.to_string());
+    print_line(&spec.to_string());
     if shrink {
         let report = Report {
             violation: Some(violation.clone()),
             ..Report::default()
         };
-        let (smaller, report) = shrink::shrink(*plan, report, SHRINK_TIME_MAX);
-        if smaller != *plan
+        let (smaller, report) = shrink::shrink(*spec, report, SHRINK_TIME_MAX);
+        if smaller != *spec
             && let Some(violation) = &report.violation
         {
             print_line(&format!("smaller: {violation}"));

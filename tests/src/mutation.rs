@@ -1,14 +1,14 @@
 //! Mutation testing: inserts mutants in a copy of the sources, and checks that the tests find them.
 //!
 //! [`runner`] builds all mutants in `tests/mutants` (see [`mutant`] for their format) into one copy of the
-//! sources ([`scratch`]), enables one mutant at a time, and runs a [`detector`]. The run-time switches exist
+//! sources ([`source_copy`]), enables one mutant at a time, and runs a [`detecting_tests`]. The run-time switches exist
 //! only in that copy.
 
-pub mod detector;
+pub mod detecting_tests;
 pub mod mutant;
 mod results_table;
 pub mod runner;
-pub mod scratch;
+pub mod source_copy;
 
 /// Why mutation testing could not run.
 #[derive(Debug, thiserror::Error)]

@@ -1,17 +1,17 @@
 //! Everything that can differ between two runs, all drawn from the seed.
 //!
 //! An even seed gives a *mixed* run, which combines many features and classes of fault. An odd seed gives a
-//! *focused* run, which has few of them (see `swarm`). No seed corrupts all copies of a key (see `nemesis`),
+//! *focused* run, which has few of them (see `swarm_testing`). No seed corrupts all copies of a key (see `nemesis`),
 //! so every failure of an oracle is a bug.
 
-mod basics;
-pub(crate) mod data;
-mod directory_faults;
+mod base_cluster;
+mod data_dir_faults;
+pub(crate) mod data_types;
 mod faults;
 mod features;
 mod rare_situations;
 pub mod sites;
-mod swarm;
+mod swarm_testing;
 
 use std::time::Duration;
 
@@ -19,8 +19,10 @@ use quorate_core::{cluster::buckets::DEFAULT_BUCKET, model::limits::Limits};
 use quorate_ring::Phase;
 use xxhash_rust::xxh3::xxh3_64;
 
-pub(crate) use self::swarm::OperationMix;
-pub use self::{data::DataOptions, directory_faults::DirFaults, sites::SiteOptions, swarm::Focus};
+pub(crate) use self::swarm_testing::OperationMix;
+pub use self::{
+    data_dir_faults::DirFaults, data_types::DataOptions, sites::SiteOptions, swarm_testing::Focus,
+};
 use crate::world::rng::nanos;
 
 /// The classes of fault a run may contain.
@@ -337,7 +339,7 @@ pub struct Options {
     /// How often anti-entropy runs.
     pub anti_entropy: AntiEntropyOptions,
     /// The number of gossip neighbour rings. With one, not all members are neighbours even among five nodes.
-    pub gossip_circles: usize,
+    pub neighbour_rings: usize,
     /// The resource limits and timeouts with which every node is configured.
     pub limits: Limits,
     /// Whether successive ring changes replace the replicas of the first partition one by one, in the order

@@ -6,10 +6,10 @@
 //! state.
 
 pub mod disabled_faults;
-mod final_writes;
-pub(crate) mod maintenance;
+mod final_quarantine_check;
+pub(crate) mod final_scrub_check;
+mod final_writability_check;
 pub mod replay;
-mod salvage;
 pub mod shrink;
 pub mod soak;
 
@@ -28,7 +28,7 @@ use crate::{
         CheckResult, ExemptionCounts, Violation, convergence, durability, expiry, idempotence,
         last_write_wins, listing, merkle, resource_limits, ring,
     },
-    process::{PlannedCrash, Process},
+    simulated_node::{PlannedCrash, Process},
     world::{Event, World, rng::Rng},
 };
 
@@ -331,9 +331,9 @@ impl World {
             let machine = process.machine.as_ref();
             process.is_ready()
                 && machine.is_some_and(|node| {
-                    node.view().is_settled()
+                    node.view().is_data_movement_done()
                         && node.view().config().epoch == newest
-                        && node.view().is_authoritative()
+                        && node.view().is_data_directory_trusted()
                 })
         };
         self.workload.waiting() == 0

@@ -4,9 +4,9 @@
 //! `owner(key, 0)` coordinates, and the others hold copies.
 
 pub mod admin;
-pub mod scale;
+pub mod large_clusters;
 
-use quorate_core::effect::event::{CoveragePoint, Event};
+use quorate_core::effect::observability_event::{CoveragePoint, Event};
 use quorate_wire::{Condition, ErrorCode, Response};
 
 use crate::{
@@ -15,7 +15,7 @@ use crate::{
         workload::{CallOutcome, versions},
     },
     options::Options,
-    process::Process,
+    simulated_node::Process,
     world::World,
 };
 
@@ -53,7 +53,9 @@ impl RequestResult {
                 ops.sort_unstable();
                 ops
             }
-            Self::Failed(_) | Self::NoResponse => panic!("the scenario expected versions: {self:?}"),
+            Self::Failed(_) | Self::NoResponse => {
+                panic!("the scenario expected versions: {self:?}")
+            }
         }
     }
 
@@ -119,8 +121,8 @@ impl TestCluster {
 
     /// Returns true if the node has reported that it reached the code path with this `CoveragePoint`.
     #[must_use]
-    pub fn has_reached(&self, node: usize, mark: CoveragePoint) -> bool {
-        self.has_reported(node, |event| *event == Event::Covered(mark))
+    pub fn has_reached(&self, node: usize, point: CoveragePoint) -> bool {
+        self.has_reported(node, |event| *event == Event::Covered(point))
     }
 
     /// Returns the node at a position of a key's preference list.

@@ -3,14 +3,14 @@
 //! Each step takes the next event, advances time, passes the event to its node or client, and executes the
 //! outputs. `oracle::observe` checks the responses, the nemesis chooses faults, and `run` drives a whole run.
 
-pub mod batches;
 pub mod clock;
 mod codec;
 pub mod disk;
 mod disk_completions;
 mod event;
 pub mod event_queue;
-pub mod key_layout;
+pub mod key_owners;
+pub mod message_batching;
 pub mod net;
 pub mod rng;
 pub mod trace;
@@ -22,7 +22,7 @@ use std::{
 
 use bytes::Bytes;
 use quorate_core::{
-    effect::{api::Output, event::Event as NodeEvent},
+    effect::{node_io::Output, observability_event::Event as NodeEvent},
     message::{Message, Principal, Role, TrafficClass},
     model::gc_epoch::GcEpoch,
     node::Node,
@@ -36,19 +36,19 @@ use crate::{
     clients::{
         bucket_changes::BucketChangeClient,
         bulk_loads::BulkLoadClients,
-        convergence::ConvergenceClient,
+        convergence_wait::ConvergenceClient,
         counters::CounterClients,
         documents::DocumentClients,
         expiring_keys::ExpiryClients,
         feeds::Consumers,
         fencing_tokens::TokenClients,
         history::{History, ReadContext},
-        operator::Operator,
         queries::QueryClients,
         quorum_overlap::OverlapClient,
         redis::RedisQueues,
         restores::RestoreClient,
         revocations::Revocations,
+        ring_change_operator::Operator,
         strong::StrongClients,
         upgrade::Upgrade,
         workload::{Attempt, Call, CallOutcome, Workload},
@@ -63,28 +63,28 @@ use crate::{
     oracle::{
         Violation,
         causality::CausalityOracle,
-        corruption::CorruptionLog,
-        health::Health,
-        messages::MessageOracle,
+        corrupt_copy_tracking::CorruptionLog,
+        expected_availability::Health,
         observe::{
-            deltas::DeltaCounts,
-            digests::DigestCounts,
+            delta_write_counts::DeltaCounts,
+            digest_read_counts::DigestCounts,
             hints::{FallbackTracker, HintCounts},
-            process::Observer,
+            node_inputs_and_outputs::Observer,
         },
+        peer_messages::MessageOracle,
         read_consistency::ReadOracle,
         resource_limits,
         ring::RingHistory,
         timestamps::TimestampOracle,
     },
-    process::{Input, OpenRequest, PlannedCrash, Process},
-    run::maintenance::DrainOperator,
+    run::final_scrub_check::DrainOperator,
+    simulated_node::{Input, OpenRequest, PlannedCrash, Process},
     world::{
-        batches::Batches,
         clock::Clock,
         disk::Disk,
         event_queue::EventQueue,
-        key_layout::KeyLayout,
+        key_owners::KeyLayout,
+        message_batching::Batches,
         net::Network,
         rng::Rng,
         trace::{Trace, fingerprint},
@@ -258,7 +258,7 @@ impl World {
             causality: CausalityOracle::default(),
             nemesis: Nemesis::new(&options),
             trace: Trace::new(print),
-            rings: RingHistory::new(key_layout::initial_config(&layout.ring(), &options)),
+            rings: RingHistory::new(key_owners::initial_config(&layout.ring(), &options)),
             operator: Operator::new(&options, names.clone()),
             members: names
                 .iter()
@@ -314,7 +314,7 @@ impl World {
             clocks_were_wrong: false,
             site_oracle: SiteOracle::new(
                 &options,
-                &key_layout::initial_config(&layout.ring(), &options),
+                &key_owners::initial_config(&layout.ring(), &options),
             ),
             health: Health::new(count),
             disk_space_rng: Rng::new(options.seed, 0x0e35),
@@ -695,7 +695,7 @@ impl World {
                     .insert(id, OpenRequest { attempt, deadline });
                 machine.handle_request(
                     moment,
-                    quorate_core::effect::api::RequestId(id),
+                    quorate_core::effect::node_io::RequestId(id),
                     principal,
                     request,
                 );
@@ -809,8 +809,8 @@ impl World {
                 // Check availability only if the node has the newest ring: otherwise it does not know the
                 // replicas of keys.
                 let newest = self.rings.newest().epoch;
-                let serves =
-                    machine.view().is_authoritative() || machine.view().is_accepted_by_site_only();
+                let serves = machine.view().is_data_directory_trusted()
+                    || machine.view().is_accepted_by_site_only();
                 if serves && machine.view().config().epoch == newest {
                     self.check_availability(node, &waiting, &response);
                     self.check_feed_rejection(node, &waiting, &response);
@@ -869,6 +869,7 @@ fn node_indexes(processes: &[Process]) -> BTreeMap<NodeId, usize> {
 }
 
 fn principals(clients: usize) -> Vec<Principal> {
-    let principal = |client| Principal::internal(format!("client-{client}"), Role::Admin);
+    let principal =
+        |client| Principal::for_internal_request(format!("client-{client}"), Role::Admin);
     (0..=clients).map(principal).collect()
 }

@@ -8,10 +8,10 @@
     reason = "a source tree that cannot be read fails the test, as it should"
 )]
 
+mod banned_terms;
 mod imports;
 mod links;
-mod phrases;
-mod retired_words;
+mod stable_error_phrases;
 
 use std::{
     fs,

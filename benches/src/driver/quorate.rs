@@ -8,8 +8,8 @@ use quorate_wire::{ErrorBody, ErrorCode, Mode};
 
 use crate::{
     driver::{Driver, ReadValues},
+    key_value_generator::{from_document, to_patch},
     options::{OpMix, RunOptions},
-    value::{from_document, to_patch},
 };
 
 /// In a sorted bucket, all benchmark records are items under this key.

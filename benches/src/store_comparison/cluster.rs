@@ -17,7 +17,7 @@ use quorate_wire::{ErrorBody, ErrorCode};
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::contender::Contender;
+use super::compared_stores::Contender;
 #[cfg(feature = "etcd")]
 use crate::driver::etcd::Etcd;
 use crate::{

@@ -6,7 +6,7 @@
 
 use std::fmt::Write as _;
 
-use super::contender::Contender;
+use super::compared_stores::Contender;
 use crate::{
     options::{OpMix, StoreProduct},
     report::RunReport,

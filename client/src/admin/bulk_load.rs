@@ -9,12 +9,12 @@ use quorate_wire::{
 
 use super::Admin;
 use crate::{
-    attempts::{Idempotency, unexpected_response},
     bucket::Bucket,
     client::Client,
     error::{Error, Result},
     ops::millis_ceil,
     raw,
+    retry_loop::{Idempotency, unexpected_response},
 };
 
 impl Client {
@@ -132,9 +132,9 @@ impl Admin {
         &self,
         bucket: &str,
         change: BulkLoadChange,
-        effect: Idempotency,
+        idempotency: Idempotency,
     ) -> Result<BucketInfo> {
-        let request = BucketChange::BulkLoad(change).for_bucket(bucket);
-        send_request!(self, request.with_timeout(0), effect, Response::Bucket(info) => info)
+        let request = BucketChange::Load(change).for_bucket(bucket);
+        send_request!(self, request.with_timeout(0), idempotency, Response::Bucket(info) => info)
     }
 }

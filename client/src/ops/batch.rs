@@ -101,10 +101,11 @@ impl<O: Operation> Batch<O> {
     #[must_use = "each operation can fail"]
     pub async fn send(self) -> Vec<Result<O::Output>> {
         if self.has_duplicate_key() {
-            let error = Error::invalid("the batch writes one key twice; nothing was applied");
+            let error =
+                Error::invalid_argument("the batch writes one key twice; nothing was applied");
             return self.operations.iter().map(|_| Err(error.clone())).collect();
         }
-        self.send_unchecked().await
+        self.send_without_duplicate_check().await
     }
 
     fn has_duplicate_key(&self) -> bool {
@@ -115,7 +116,7 @@ impl<O: Operation> Batch<O> {
             .any(|name| !seen.insert(name))
     }
 
-    pub(super) async fn send_unchecked(self) -> Vec<Result<O::Output>> {
+    pub(super) async fn send_without_duplicate_check(self) -> Vec<Result<O::Output>> {
         send_all(self.operations, self.concurrency, O::send).await
     }
 }

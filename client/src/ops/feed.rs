@@ -7,15 +7,15 @@ use futures_util::{Stream, stream};
 use quorate_wire::{ErrorCode, FeedPart, FeedReply, FeedRequest, QueryItem, Request, Response};
 
 use super::{
-    OpScope,
-    keys::PAGE_ITEMS_MAX,
-    long_poll::{RETRY_PAUSE, wait_and_timeout},
+    CommonOpFields,
+    list_keys::PAGE_ITEMS_MAX,
+    long_poll::{RETRY_PAUSE, poll_wait_and_timeout},
 };
 use crate::{
-    attempts::{Idempotency, unexpected_response},
+    contexts_and_ids::{Context, Cursor},
     error::{Error, Result, Retry},
-    ids::{Context, Cursor},
     retry::Backoff,
+    retry_loop::{Idempotency, unexpected_response},
     sibling::Sibling,
 };
 
@@ -78,7 +78,7 @@ pub trait Sink {
 #[derive(Clone, Debug)]
 #[must_use = "nothing is read until `next`, `stream` or `mirror` asks for pages"]
 pub struct Feed {
-    scope: OpScope,
+    scope: CommonOpFields,
     request: FeedRequest,
     wait: Duration,
     /// The number of trailing entries in `request.digests` that came from the last page.
@@ -86,7 +86,7 @@ pub struct Feed {
 }
 
 impl Feed {
-    pub(crate) fn new(scope: OpScope) -> Self {
+    pub(crate) fn new(scope: CommonOpFields) -> Self {
         let request = FeedRequest {
             bucket: scope.bucket.clone(),
             limit: PAGE_ITEMS_MAX,
@@ -147,7 +147,7 @@ impl Feed {
     /// - The errors of [every operation](Error#errors-of-every-operation). A bucket without a feed, and a
     ///   cursor of another bucket, are invalid.
     pub async fn next(&mut self) -> Result<FeedPage> {
-        let reply = self.next_raw().await?;
+        let reply = self.fetch_raw_page().await?;
         let change = |item: QueryItem| Change {
             key: item.key,
             sort: item.sort,
@@ -215,9 +215,9 @@ impl Feed {
         }
     }
 
-    pub(crate) async fn next_raw(&mut self) -> Result<FeedReply> {
+    pub(crate) async fn fetch_raw_page(&mut self) -> Result<FeedReply> {
         let longest = Duration::from_millis(quorate_wire::feed::WAIT_MS_MAX.into());
-        let (wait_ms, timeout) = wait_and_timeout(&self.scope, self.wait.min(longest));
+        let (wait_ms, timeout) = poll_wait_and_timeout(&self.scope, self.wait.min(longest));
         let request = Request::Feed(FeedRequest {
             wait_ms,
             ..self.request.clone()
@@ -225,7 +225,7 @@ impl Feed {
         let result = self
             .scope
             .client
-            .call(request, Idempotency::Read, timeout)
+            .send_request(request, Idempotency::Read, timeout)
             .await;
         if result
             .as_ref()
@@ -234,9 +234,9 @@ impl Feed {
             *self = self.clone().cursor(None);
             self.request.from_now = false;
         }
-        let response = result.map_err(Error::from_read)?;
+        let response = result.map_err(Error::from_failed_read)?;
         let Response::Feed(reply) = response else {
-            return Err(Error::from_read(unexpected_response(&response)));
+            return Err(Error::from_failed_read(unexpected_response(&response)));
         };
         self.request.cursor = reply.cursor.clone();
         // Every replica logs each write. The digests of the last two pages let the node skip the duplicates.

@@ -8,12 +8,12 @@ use quorate_wire::{
 };
 use serde::de::DeserializeOwned;
 
-use super::{OpScope, long_poll::until_changed};
+use super::{CommonOpFields, long_poll::poll_until_changed};
 use crate::{
-    attempts::{Idempotency, unexpected_response},
+    contexts_and_ids::Context,
     error::{Error, Result},
-    ids::Context,
-    sibling::{Conflict, Sibling, conflicts_of},
+    retry_loop::{Idempotency, unexpected_response},
+    sibling::{Conflict, Sibling, document_field_conflicts},
 };
 
 /// The result of a get.
@@ -72,7 +72,7 @@ impl Got {
     /// Returns the values of document fields that lost to a concurrent write. To resolve a conflict,
     /// [patch](crate::Bucket::patch) the field with the value that you choose. Empty in other bucket modes.
     pub fn conflicts(&self) -> &Conflicts {
-        conflicts_of(&self.siblings)
+        document_field_conflicts(&self.siblings)
     }
 
     fn single_sibling(&self) -> Result<Option<&Sibling>, Conflict> {
@@ -90,7 +90,7 @@ impl Got {
 #[derive(Clone, Debug)]
 #[must_use = "nothing is read until it is sent"]
 pub struct Get {
-    pub(super) scope: OpScope,
+    pub(super) scope: CommonOpFields,
     pub(crate) request: GetRequest,
     /// True for an internal read whose values the application never sees. Later puts of the same
     /// session must not overwrite those values.
@@ -98,7 +98,7 @@ pub struct Get {
 }
 
 impl Get {
-    pub(crate) fn new(scope: OpScope, key: &[u8]) -> Self {
+    pub(crate) fn new(scope: CommonOpFields, key: &[u8]) -> Self {
         let request = GetRequest {
             bucket: scope.bucket.clone(),
             key: Bytes::copy_from_slice(key),
@@ -111,7 +111,7 @@ impl Get {
         }
     }
 
-    pub(crate) const fn internal(mut self) -> Self {
+    pub(crate) const fn mark_library_internal(mut self) -> Self {
         self.is_internal = true;
         self
     }
@@ -203,7 +203,7 @@ impl Get {
             let context = reply.context.clone().map(Context::from_bytes);
             session.record_read(&name, &sent, context.as_ref())?;
             if self.is_internal {
-                session.mark_unread(&name, reply.context.as_ref());
+                session.mark_context_unseen_by_app(&name, reply.context.as_ref());
             }
         }
         Ok(reply)
@@ -240,21 +240,23 @@ impl WaitingGet {
             get: self.get.request,
             unless: self.unless,
         };
-        match until_changed(&self.get.scope, watched, self.wait).await? {
+        match poll_until_changed(&self.get.scope, watched, self.wait).await? {
             Some(Response::Got(reply)) => Ok(Some(reply)),
-            Some(other) => Err(Error::from_read(unexpected_response(&other))),
+            Some(other) => Err(Error::from_failed_read(unexpected_response(&other))),
             None => Ok(None),
         }
     }
 }
 
-async fn send_get(scope: &OpScope, request: GetRequest) -> Result<GetReply> {
+async fn send_get(scope: &CommonOpFields, request: GetRequest) -> Result<GetReply> {
     let client = &scope.client;
     let request = Request::Get(request);
-    let response = client.call(request, Idempotency::Read, scope.timeout).await;
-    let response = response.map_err(Error::from_read)?;
+    let response = client
+        .send_request(request, Idempotency::Read, scope.timeout)
+        .await;
+    let response = response.map_err(Error::from_failed_read)?;
     let Response::Got(reply) = response else {
-        return Err(Error::from_read(unexpected_response(&response)));
+        return Err(Error::from_failed_read(unexpected_response(&response)));
     };
     Ok(reply)
 }

@@ -15,7 +15,7 @@ use tokio::{
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{
-    OpScope,
+    CommonOpFields,
     get::Get,
     long_poll::RETRY_PAUSE,
     write::{Delete, Put, Write},
@@ -34,7 +34,7 @@ const LEASE_MAX: Duration = Duration::from_hours(24);
 #[derive(Clone, Debug)]
 #[must_use = "nothing is locked until `acquire` is called"]
 pub struct Lock {
-    scope: OpScope,
+    scope: CommonOpFields,
     key: Bytes,
     holder: Bytes,
     lease: Duration,
@@ -54,7 +54,7 @@ pub struct LockGuard {
 
 /// Retries a write until its outcome is known or cannot be determined, and returns the key's new version. The
 /// queue `permit` is released after the first attempt, so that retries do not block other operations.
-async fn retry_until_definite<Kind>(
+async fn retry_until_outcome_known<Kind>(
     mut write: Write<Kind>,
     mut permit: Option<Permit>,
 ) -> Result<u64>
@@ -79,7 +79,7 @@ where
 }
 
 impl Lock {
-    pub(crate) fn new(scope: OpScope, key: &[u8]) -> Self {
+    pub(crate) fn new(scope: CommonOpFields, key: &[u8]) -> Self {
         Self {
             scope,
             key: Bytes::copy_from_slice(key),
@@ -101,7 +101,7 @@ impl Lock {
         self
     }
 
-    fn put(&self) -> Put {
+    fn build_lease_put(&self) -> Put {
         Put::put(self.scope.clone(), &self.key, self.holder.clone()).ttl(self.lease)
     }
 
@@ -124,7 +124,7 @@ impl Lock {
         if !(LEASE_MIN..=LEASE_MAX).contains(&self.lease)
             || self.pin_bucket_id().await? != Mode::Strong
         {
-            return Err(Error::invalid(
+            return Err(Error::invalid_argument(
                 "a lock needs a bucket in strong mode, and a lease of 1 second to 1 day",
             ));
         }
@@ -135,7 +135,8 @@ impl Lock {
                 continue;
             };
             // If this future is dropped, the task drops its result, which releases the lock.
-            let acquiring = self.spawn(self.clone().try_acquire(permit, abandoned.clone()));
+            let acquiring =
+                self.spawn_on_io_runtime(self.clone().try_acquire(permit, abandoned.clone()));
             match acquiring.await.map_err(|_| Error::lock_lost())? {
                 Ok(Some(guard)) if !guard.is_lost() => return Ok(guard),
                 Ok(_) => {}
@@ -167,7 +168,7 @@ impl Lock {
         }
     }
 
-    fn spawn<T: Send + 'static>(
+    fn spawn_on_io_runtime<T: Send + 'static>(
         &self,
         task: impl Future<Output = T> + Send + 'static,
     ) -> JoinHandle<T> {
@@ -187,14 +188,14 @@ impl Lock {
             sleep(self.lease).await;
         };
         let token = tokio::select! {
-            token = retry_until_definite(self.put().if_absent(), permit) => token?,
+            token = retry_until_outcome_known(self.build_lease_put().if_absent(), permit) => token?,
             () = expired => return Ok(None),
         };
         if sent.elapsed() < self.lease / 2 && !abandoned.is_cancelled() {
-            return Ok(Some(self.guard(token, sent)));
+            return Ok(Some(self.start_renewing_guard(token, sent)));
         }
         // Release the lock: the caller has cancelled, or the response was so late that the lease may be over.
-        drop(timeout_at(Instant::now() + self.lease, self.delete(token)).await);
+        drop(timeout_at(Instant::now() + self.lease, self.delete_if_version(token)).await);
         Ok(None)
     }
 
@@ -220,14 +221,15 @@ impl Lock {
         }
     }
 
-    fn guard(&self, token: u64, sent: Instant) -> LockGuard {
+    fn start_renewing_guard(&self, token: u64, sent: Instant) -> LockGuard {
         let (deadline_sender, held_until) = watch::channel(self.lease_deadline(sent));
         let released = CancellationToken::new();
-        let renewer =
-            self.spawn(
-                self.clone()
-                    .keep_renewing(token, sent, deadline_sender, released.clone()),
-            );
+        let renewer = self.spawn_on_io_runtime(self.clone().keep_renewing(
+            token,
+            sent,
+            deadline_sender,
+            released.clone(),
+        ));
         LockGuard {
             token,
             held_until,
@@ -256,7 +258,7 @@ impl Lock {
             let now = Instant::now();
             let renewal = timeout_at(
                 until,
-                retry_until_definite(self.put().if_version(version), None),
+                retry_until_outcome_known(self.build_lease_put().if_version(version), None),
             )
             .await;
             // After a process pause, a renewal may succeed past the holder's deadline. Treat the lock as
@@ -266,14 +268,14 @@ impl Lock {
             sent = now;
             deadline_sender.send_replace(self.lease_deadline(sent));
         }
-        timeout_at(self.lease_deadline(sent), self.delete(version))
+        timeout_at(self.lease_deadline(sent), self.delete_if_version(version))
             .await
             .map_err(|_| Error::lock_lost())?
     }
 
     /// Deletes the key only if it still has `version`, because another client may hold the lock by now.
-    async fn delete(&self, version: u64) -> Result<()> {
-        retry_until_definite(
+    async fn delete_if_version(&self, version: u64) -> Result<()> {
+        retry_until_outcome_known(
             Delete::delete(self.scope.clone(), &self.key).if_version(version),
             None,
         )

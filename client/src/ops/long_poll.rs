@@ -5,11 +5,11 @@ use std::time::Duration;
 use quorate_wire::{Request, Response, WaitRequest, WatchedRead};
 use tokio::time::{Instant, sleep};
 
-use super::{OpScope, millis_ceil};
+use super::{CommonOpFields, millis_ceil};
 use crate::{
-    attempts::Idempotency,
     error::{Error, Result, Retry},
     retry::Backoff,
+    retry_loop::Idempotency,
 };
 
 /// The minimum pause before retrying after a transient error, such as a missed read quorum.
@@ -19,22 +19,25 @@ pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(250);
 const POLL_WAIT_MAX: Duration = Duration::from_mins(1);
 
 /// Returns the wait of one request in milliseconds, and its timeout.
-pub(super) fn wait_and_timeout(scope: &OpScope, wait: Duration) -> (u32, Option<Duration>) {
+pub(super) fn poll_wait_and_timeout(
+    scope: &CommonOpFields,
+    wait: Duration,
+) -> (u32, Option<Duration>) {
     let wait_ms = u32::try_from(millis_ceil(wait)).unwrap_or(u32::MAX);
     let timeout = scope.client.timeout(scope.timeout) + Duration::from_millis(wait_ms.into());
     (wait_ms, Some(timeout))
 }
 
 /// Returns the read's result as soon as it changes, or `None` after `wait`. Retries transient errors.
-pub(super) async fn until_changed(
-    scope: &OpScope,
+pub(super) async fn poll_until_changed(
+    scope: &CommonOpFields,
     watched: WatchedRead,
     wait: Duration,
 ) -> Result<Option<Response>> {
     let began = Instant::now();
     let mut backoff = Backoff::new(scope.client.pool.rng_seed());
     loop {
-        let (wait_ms, timeout) = wait_and_timeout(
+        let (wait_ms, timeout) = poll_wait_and_timeout(
             scope,
             wait.saturating_sub(began.elapsed()).min(POLL_WAIT_MAX),
         );
@@ -43,9 +46,12 @@ pub(super) async fn until_changed(
             wait_ms,
             timeout_ms: 0,
         }));
-        let result = scope.client.call(request, Idempotency::Read, timeout).await;
+        let result = scope
+            .client
+            .send_request(request, Idempotency::Read, timeout)
+            .await;
         let has_time_left = began.elapsed() < wait;
-        match result.map_err(Error::from_read) {
+        match result.map_err(Error::from_failed_read) {
             Ok(Response::Unchanged) if has_time_left => {}
             Ok(Response::Unchanged) => return Ok(None),
             Err(error) if has_time_left && error.retry() == Retry::AfterPause => {

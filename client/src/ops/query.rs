@@ -10,12 +10,15 @@ use quorate_wire::{
 };
 use serde::de::DeserializeOwned;
 
-use super::{OpScope, batch::Batch, keys::PAGE_ITEMS_MAX, long_poll::until_changed, write::Delete};
+use super::{
+    CommonOpFields, batch::Batch, list_keys::PAGE_ITEMS_MAX, long_poll::poll_until_changed,
+    write::Delete,
+};
 use crate::{
-    attempts::{Idempotency, unexpected_response},
+    contexts_and_ids::{Context, Cursor},
     error::{Error, Result},
-    ids::{Context, Cursor},
-    sibling::{Conflict, Sibling, conflicts_of},
+    retry_loop::{Idempotency, unexpected_response},
+    sibling::{Conflict, Sibling, document_field_conflicts},
 };
 
 /// One result of a collection or index query, with its values and causal context.
@@ -64,7 +67,7 @@ impl Item {
 
     /// Returns the [conflicts](crate::Got::conflicts) of a document.
     pub fn conflicts(&self) -> &Conflicts {
-        conflicts_of(&self.siblings)
+        document_field_conflicts(&self.siblings)
     }
 
     fn single_sibling(&self) -> Result<&Sibling, Conflict> {
@@ -98,7 +101,7 @@ pub struct ItemPage {
 #[derive(Clone, Debug)]
 #[must_use = "nothing is read until `next`, `page` or another method asks for items"]
 pub struct Query {
-    scope: OpScope,
+    scope: CommonOpFields,
     request: QueryRequest,
     /// The maximum number of items still to fetch.
     limit: u64,
@@ -107,7 +110,7 @@ pub struct Query {
 }
 
 impl Query {
-    pub(crate) fn new(scope: OpScope, source: QuerySource) -> Self {
+    pub(crate) fn new(scope: CommonOpFields, source: QuerySource) -> Self {
         let request = QueryRequest {
             bucket: scope.bucket.clone(),
             source,
@@ -199,7 +202,9 @@ impl Query {
     /// - The errors of [every operation](Error#errors-of-every-operation). A limit of 0, a lower bound
     ///   above the upper one, and the cursor of another query are invalid.
     pub async fn page(&self) -> Result<ItemPage> {
-        self.page_raw().await.map(|reply| self.page_of(reply))
+        self.fetch_raw_page()
+            .await
+            .map(|reply| self.page_from_reply(reply))
     }
 
     /// Waits until the items differ from `seen`, an earlier result of this query, and returns the new page.
@@ -216,14 +221,14 @@ impl Query {
             query: self.next_request(),
             unless: seen.digest,
         };
-        match until_changed(&self.scope, watched, wait).await? {
-            Some(Response::Query(reply)) => Ok(Some(self.page_of(reply))),
-            Some(other) => Err(Error::from_read(unexpected_response(&other))),
+        match poll_until_changed(&self.scope, watched, wait).await? {
+            Some(Response::Query(reply)) => Ok(Some(self.page_from_reply(reply))),
+            Some(other) => Err(Error::from_failed_read(unexpected_response(&other))),
             None => Ok(None),
         }
     }
 
-    fn page_of(&self, reply: QueryReply) -> ItemPage {
+    fn page_from_reply(&self, reply: QueryReply) -> ItemPage {
         let item = |hit: QueryItem| Item {
             siblings: hit
                 .siblings
@@ -303,7 +308,7 @@ impl Query {
             .flatten()
             .any(Bytes::is_empty)
         {
-            return Err(Error::invalid(
+            return Err(Error::invalid_argument(
                 "a prefix or bound of this delete is empty; nothing was applied. To delete \
                  without that restriction, omit it",
             ));
@@ -319,7 +324,7 @@ impl Query {
                 .iter()
                 .map(delete)
                 .collect::<Batch<_>>()
-                .send_unchecked()
+                .send_without_duplicate_check()
                 .await;
             for (item, result) in items.iter().zip(results) {
                 match result {
@@ -358,13 +363,15 @@ impl Query {
         }
     }
 
-    pub(crate) async fn page_raw(&self) -> Result<QueryReply> {
+    pub(crate) async fn fetch_raw_page(&self) -> Result<QueryReply> {
         let request = Request::Query(self.next_request());
         let scope = &self.scope;
-        let call = scope.client.call(request, Idempotency::Read, scope.timeout);
-        let response = call.await.map_err(Error::from_read)?;
+        let call = scope
+            .client
+            .send_request(request, Idempotency::Read, scope.timeout);
+        let response = call.await.map_err(Error::from_failed_read)?;
         let Response::Query(reply) = response else {
-            return Err(Error::from_read(unexpected_response(&response)));
+            return Err(Error::from_failed_read(unexpected_response(&response)));
         };
         Ok(reply)
     }

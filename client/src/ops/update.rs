@@ -7,7 +7,7 @@ use quorate_wire::{ErrorCode, WriteBasis};
 use tokio::time::{Instant, sleep};
 
 use super::{
-    OpScope,
+    CommonOpFields,
     get::Get,
     write::{Put, Written},
 };
@@ -27,7 +27,7 @@ use crate::{
 #[derive(Clone, Debug)]
 #[must_use = "nothing is updated until it is sent"]
 pub struct Update<Merge> {
-    scope: OpScope,
+    scope: CommonOpFields,
     get: Get,
     put: Put,
     merge: Merge,
@@ -37,9 +37,9 @@ pub struct Update<Merge> {
 }
 
 impl<Merge: FnMut(&[Sibling]) -> Result<Bytes>> Update<Merge> {
-    pub(crate) fn new(scope: OpScope, key: &[u8], merge: Merge) -> Self {
+    pub(crate) fn new(scope: CommonOpFields, key: &[u8], merge: Merge) -> Self {
         Self {
-            get: Get::new(scope.clone(), key).internal(),
+            get: Get::new(scope.clone(), key).mark_library_internal(),
             put: Put::put(scope.clone(), key, Bytes::new()),
             scope,
             merge,
@@ -54,7 +54,7 @@ impl<Merge: FnMut(&[Sibling]) -> Result<Bytes>> Update<Merge> {
         self
     }
 
-    pub(crate) const fn into_edit(mut self) -> Self {
+    pub(crate) const fn into_document_edit(mut self) -> Self {
         self.is_edit = true;
         self
     }

@@ -12,13 +12,13 @@ use quorate_wire::{
 };
 use tokio::time::Instant;
 
-use super::{OpScope, get::Get, millis_ceil};
+use super::{CommonOpFields, get::Get, millis_ceil};
 use crate::{
-    attempts::{Idempotency, unexpected_response},
-    backpressure::Timeout,
-    document,
+    backpressure::OperationTimeout,
+    contexts_and_ids::{Context, OpId},
     error::{Error, Result},
-    ids::{Context, OpId},
+    json_edit,
+    retry_loop::{Idempotency, unexpected_response},
     sibling::{Conflict, Sibling},
 };
 
@@ -94,7 +94,7 @@ impl Written {
             .cloned()
             .and_then(Sibling::from_version)
             .map(Box::new);
-        if has_other_values(&reply, op_id, value.as_ref()) {
+        if reply_has_other_values(&reply, op_id, value.as_ref()) {
             // The reply omits the value that this write sent, so fill it in from the request.
             let versions = reply.siblings.into_iter().map(|mut version| {
                 version.value = version.value.or_else(|| value.clone());
@@ -128,9 +128,9 @@ fn merged_document(reply: &WriteReply) -> Option<&Version> {
 }
 
 /// True if the context of the reply covers anything besides the value that was `sent`.
-fn has_other_values(reply: &WriteReply, op_id: OpId, sent: Option<&Bytes>) -> bool {
+fn reply_has_other_values(reply: &WriteReply, op_id: OpId, sent: Option<&Bytes>) -> bool {
     if let Some(merged) = merged_document(reply).and_then(|version| version.value.as_ref()) {
-        return !sent.is_some_and(|sent| document::is_equivalent(sent, merged));
+        return !sent.is_some_and(|sent| json_edit::is_same_json(sent, merged));
     }
     let mut values = reply.siblings.iter().filter(|version| !version.tombstone);
     reply.version.is_none()
@@ -143,7 +143,7 @@ fn has_other_values(reply: &WriteReply, op_id: OpId, sent: Option<&Bytes>) -> bo
 #[derive(Clone, Debug)]
 #[must_use = "nothing is written until it is sent"]
 pub struct Write<Kind> {
-    pub(super) scope: OpScope,
+    pub(super) scope: CommonOpFields,
     pub(crate) request: WriteRequest,
     pub(crate) op_id: Option<OpId>,
     /// True for a delete that reads the key if it has neither a context nor a condition.
@@ -157,7 +157,7 @@ pub struct Write<Kind> {
 }
 
 impl Put {
-    pub(crate) fn put(scope: OpScope, key: &[u8], value: Bytes) -> Self {
+    pub(crate) fn put(scope: CommonOpFields, key: &[u8], value: Bytes) -> Self {
         Self::new(scope, key, Some(value))
     }
 
@@ -177,13 +177,13 @@ impl Put {
     ///
     /// Nodes reject a write with a ttl until a majority of them has compared their clocks.
     pub fn ttl(self, ttl: Duration) -> Self {
-        self.expiry(Some(millis_ceil(ttl)), None)
+        self.with_expiry(Some(millis_ceil(ttl)), None)
     }
 
     /// Lets the value expire at this moment of the cluster's time, instead of after a ttl.
     pub fn expires_at(self, moment: SystemTime) -> Self {
         let since_epoch = moment.duration_since(SystemTime::UNIX_EPOCH);
-        self.expiry(
+        self.with_expiry(
             None,
             Some(millis_ceil(since_epoch.unwrap_or_default()).max(1)),
         )
@@ -191,10 +191,10 @@ impl Put {
 
     /// Keeps the value forever, even if the bucket has a ttl.
     pub const fn never_expires(self) -> Self {
-        self.expiry(Some(0), None)
+        self.with_expiry(Some(0), None)
     }
 
-    const fn expiry(mut self, ttl_ms: Option<u64>, at_ms: Option<u64>) -> Self {
+    const fn with_expiry(mut self, ttl_ms: Option<u64>, at_ms: Option<u64>) -> Self {
         self.request.ttl_ms = ttl_ms;
         self.request.expires_at_ms = at_ms;
         self
@@ -202,7 +202,7 @@ impl Put {
 }
 
 impl Delete {
-    pub(crate) fn delete(scope: OpScope, key: &[u8]) -> Self {
+    pub(crate) fn delete(scope: CommonOpFields, key: &[u8]) -> Self {
         Self::new(scope, key, None)
     }
 
@@ -217,7 +217,7 @@ impl Delete {
 }
 
 impl<Kind> Write<Kind> {
-    fn new(scope: OpScope, key: &[u8], value: Option<Bytes>) -> Self {
+    fn new(scope: CommonOpFields, key: &[u8], value: Option<Bytes>) -> Self {
         Self {
             reads_first: value.is_none(),
             request: WriteRequest {
@@ -387,7 +387,7 @@ impl<Kind> Write<Kind> {
 
     pub(crate) async fn send_raw(mut self) -> Result<(WriteReply, OpId)> {
         if self.has_conflicting_conditions {
-            return Err(Error::invalid(
+            return Err(Error::invalid_argument(
                 "a write can have only one condition, and if_match already sets its context; \
                  nothing was applied",
             ));
@@ -417,7 +417,7 @@ impl<Kind> Write<Kind> {
             && !is_patch
             && self.request.condition != Condition::IfAbsent
             && let Some(session_write) = &session_write
-            && let Some(context) = &session_write.context_for(self.op_id)
+            && let Some(context) = &session_write.context_for_write(self.op_id)
         {
             self = self.context(context);
         }
@@ -439,7 +439,7 @@ impl<Kind> Write<Kind> {
         if let (Some(session_write), Err(error)) = (&session_write, &result) {
             // Remember the causal context under this operation id: if the caller repeats the failed
             // write, it must send the same context.
-            session_write.context_for(error.op_id());
+            session_write.context_for_write(error.op_id());
             if error.code() == crate::ErrorCode::BadContext {
                 session_write.forget_rejected_context(sent.as_ref());
             }
@@ -447,12 +447,12 @@ impl<Kind> Write<Kind> {
         let (reply, op_id) = result?;
         if let Some(session_write) = session_write.filter(|_| reply.version.is_none()) {
             if is_patch {
-                session_write.mark_all_unread();
+                session_write.disable_contexts_for_writes();
             }
             session_write.record_ack(
                 sent.as_ref(),
                 &reply,
-                has_other_values(&reply, op_id, value.as_ref()),
+                reply_has_other_values(&reply, op_id, value.as_ref()),
             );
         }
         Ok((reply, op_id))
@@ -464,10 +464,10 @@ impl<Kind> Write<Kind> {
         let began = Instant::now();
         let mut get = Get::new(scope.clone(), &self.request.key)
             .sort(&self.request.sort)
-            .internal();
+            .mark_library_internal();
         get.request.sites = self.request.sites;
         let reply = get.send_raw().await;
-        if let Timeout::Explicit(limit) = scope.client.effective_timeout(scope.timeout) {
+        if let OperationTimeout::Explicit(limit) = scope.client.effective_timeout(scope.timeout) {
             scope.timeout = Some(limit.saturating_sub(began.elapsed()));
         }
         reply
@@ -484,7 +484,7 @@ impl<Kind> Write<Kind> {
             return Ok(());
         }
         if self.request.retry {
-            return Err(Error::invalid(
+            return Err(Error::invalid_argument(
                 "a delete with an operation id needs a context, because a retry could otherwise \
                  delete a newer value; nothing was applied. Read the key, and pass the same \
                  context to every attempt",
@@ -511,11 +511,13 @@ impl<Kind> Write<Kind> {
         let (op_id, result) = match self.op_id {
             Some(id) => (
                 id,
-                client.call(request, Idempotency::Idempotent, timeout).await,
+                client
+                    .send_request(request, Idempotency::Idempotent, timeout)
+                    .await,
             ),
-            None => client.call_with_new_id(request, timeout).await,
+            None => client.send_with_new_op_id(request, timeout).await,
         };
-        let failed = |body| Error::from_write(body, is_repeatable.then_some(op_id));
+        let failed = |body| Error::from_failed_write(body, is_repeatable.then_some(op_id));
         let response = result.map_err(failed)?;
         let Response::Written(reply) = response else {
             return Err(failed(unexpected_response(&response)));

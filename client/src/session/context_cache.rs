@@ -9,7 +9,7 @@ use std::num::NonZeroUsize;
 use bytes::Bytes;
 use lru::LruCache;
 
-use crate::ids::{Context, OpId};
+use crate::contexts_and_ids::{Context, OpId};
 use quorate_wire::{KeyContexts, request::SESSION_CONTEXTS_MAX};
 
 /// A bucket, a key and a sort key.
@@ -98,7 +98,7 @@ impl ContextCache {
                 return Err(StaleRead);
             }
             // No replica has the key, so it was deleted and its tombstone has been purged.
-            self.replace(name, sent, None);
+            self.replace_contexts(name, sent, None);
             return Ok(());
         };
         let observed = ObservedContext {
@@ -106,12 +106,12 @@ impl ContextCache {
             on_owners: true,
             has_unread_values: false,
         };
-        self.replace(name, sent, Some(observed));
+        self.replace_contexts(name, sent, Some(observed));
         Ok(())
     }
 
     /// Records that the application never saw the values that this causal context covers.
-    pub(crate) fn mark_unread(&mut self, name: &BucketKey, context: Option<&Bytes>) {
+    pub(crate) fn mark_context_unseen_by_app(&mut self, name: &BucketKey, context: Option<&Bytes>) {
         let contexts = self
             .keys
             .get_mut(name)
@@ -171,14 +171,19 @@ impl ContextCache {
             .filter(|observed| Some(&observed.context) == sent)
             .cloned()
             .collect();
-        self.replace(name, &replaced, Some(observed));
+        self.replace_contexts(name, &replaced, Some(observed));
     }
 
     pub(crate) fn forget(&mut self, name: &BucketKey) {
         self.keys.pop(name);
     }
 
-    fn replace(&mut self, name: &BucketKey, old: &[ObservedContext], new: Option<ObservedContext>) {
+    fn replace_contexts(
+        &mut self,
+        name: &BucketKey,
+        old: &[ObservedContext],
+        new: Option<ObservedContext>,
+    ) {
         if new.is_none() && !self.keys.contains(name) {
             return;
         }
@@ -231,7 +236,7 @@ impl ContextCache {
                     on_owners: key.on_owners,
                     has_unread_values: key.has_unread_values,
                 };
-                self.replace(&name, &[], Some(observed));
+                self.replace_contexts(&name, &[], Some(observed));
             }
         }
     }

@@ -69,7 +69,7 @@ impl ServerVerifier {
         }
     }
 
-    fn check(&self, identity: Identity) -> Result<(), CertificateRejection> {
+    fn check_server_identity(&self, identity: Identity) -> Result<(), CertificateRejection> {
         if identity.cluster != self.cluster {
             return Err(CertificateRejection::Cluster);
         }
@@ -103,7 +103,7 @@ impl ServerCertVerifier for ServerVerifier {
             self.provider.signature_verification_algorithms.all,
         )?;
         let identity = Identity::of(end_entity).map_err(CertificateRejection::from)?;
-        self.check(identity)?;
+        self.check_server_identity(identity)?;
         Ok(ServerCertVerified::assertion())
     }
 

@@ -15,9 +15,9 @@ use quinn::{ClientConfig, Connection, Endpoint, TokioRuntime};
 use tokio::{net::UdpSocket, task::JoinSet, time::timeout};
 
 use super::{
+    connect_failure::ConnectFailure,
     dns::{DnsFailure, Resolver},
     endpoint::{EndpointKeys, bind},
-    failure::ConnectFailure,
 };
 use crate::tls::SERVER_NAME;
 
@@ -48,7 +48,7 @@ pub async fn connect(
         // Start again if a slow DNS lookup finishes with addresses that differ from the cached ones.
         let dialled = tokio::select! {
             biased;
-            Some(moved) = resolver.until_changed(address, &resolution.addresses) => {
+            Some(moved) = resolver.wait_for_address_change(address, &resolution.addresses) => {
                 resolution = moved;
                 continue;
             }
@@ -80,7 +80,7 @@ pub async fn connect_any(
                 tokio::select! {
                     biased;
                     connected = connecting => Ok(connected?),
-                    () = until_port_closed(address) => Err(ConnectFailure::Refused),
+                    () = wait_for_port_unreachable(address) => Err(ConnectFailure::Refused),
                 }
             });
         } else if attempts.is_empty() {
@@ -103,7 +103,7 @@ pub async fn connect_any(
 
 /// Completes only when the host reports that no process listens at the address. The system reports
 /// this to connected sockets only. QUIC's socket is not connected, so its handshake would time out.
-async fn until_port_closed(address: SocketAddr) {
+async fn wait_for_port_unreachable(address: SocketAddr) {
     let probe = async {
         let any = match address {
             SocketAddr::V4(_) => SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)),

@@ -45,7 +45,7 @@ pub enum DnsFailure {
 
 /// The cached addresses and the lookup state of one `HOST:PORT`.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Resolution {
+pub(super) struct DnsCacheEntry {
     pub(super) addresses: Vec<SocketAddr>,
     /// Set if the latest lookup failed or is still running. `addresses` may then be empty or outdated.
     pub(super) failure: Option<DnsFailure>,
@@ -53,7 +53,7 @@ pub(super) struct Resolution {
     last_lookup_at: Option<Instant>,
 }
 
-impl Resolution {
+impl DnsCacheEntry {
     fn is_pending(&self) -> bool {
         self.failure == Some(DnsFailure::Slow)
     }
@@ -64,7 +64,7 @@ impl Resolution {
     }
 }
 
-type NameCache = LruCache<String, watch::Sender<Resolution>>;
+type NameCache = LruCache<String, watch::Sender<DnsCacheEntry>>;
 type LookupFn = fn(&str) -> io::Result<Vec<SocketAddr>>;
 
 /// A cache in front of the system's resolver. All names have the form `HOST:PORT`.
@@ -95,7 +95,7 @@ impl Resolver {
     /// Returns the cached addresses of all names.
     #[must_use]
     pub fn cached_addresses(&self) -> BTreeMap<String, Vec<SocketAddr>> {
-        self.names()
+        self.lock_name_cache()
             .iter()
             .map(|(name, entry)| (name.clone(), entry.borrow().addresses.clone()))
             .collect()
@@ -110,7 +110,7 @@ impl Resolver {
     /// Adds an address that is tried last, until a lookup of `name` succeeds. Does nothing if the latest
     /// lookup has succeeded, or if `name` is an IP address.
     pub fn add_fallback_address(&self, name: &str, address: SocketAddr) {
-        let Some(entry) = self.entry(name) else {
+        let Some(entry) = self.get_or_create_entry(name) else {
             return;
         };
         let is_added = entry.send_if_modified(|cached| {
@@ -146,8 +146,8 @@ impl Resolver {
     }
 
     /// Looks `name` up. Waits at most [`CACHE_FALLBACK_AFTER`] if an address is cached.
-    pub(super) async fn resolve(&self, name: &str) -> Resolution {
-        if let Some(entry) = self.entry(name) {
+    pub(super) async fn resolve(&self, name: &str) -> DnsCacheEntry {
+        if let Some(entry) = self.get_or_create_entry(name) {
             self.refresh(name, &entry);
             let mut updates = entry.subscribe();
             drop(
@@ -158,34 +158,38 @@ impl Resolver {
                 .await,
             );
             let is_usable =
-                |cached: &Resolution| !cached.is_pending() || !cached.addresses.is_empty();
+                |cached: &DnsCacheEntry| !cached.is_pending() || !cached.addresses.is_empty();
             if let Ok(cached) = updates.wait_for(is_usable).await {
                 return cached.clone();
             }
         }
-        self.cached(name)
+        self.cached_entry(name)
     }
 
     /// Returns the cache entry for `name`, without starting a lookup.
-    pub(super) fn cached(&self, name: &str) -> Resolution {
-        match self.entry(name) {
+    pub(super) fn cached_entry(&self, name: &str) -> DnsCacheEntry {
+        match self.get_or_create_entry(name) {
             Some(entry) => entry.borrow().clone(),
-            None => Resolution {
+            None => DnsCacheEntry {
                 addresses: name.parse::<SocketAddr>().into_iter().collect(),
-                ..Resolution::default()
+                ..DnsCacheEntry::default()
             },
         }
     }
 
     /// Waits until `name` has other addresses than `old`. Returns `None` immediately for an IP address.
-    pub(super) async fn until_changed(&self, name: &str, old: &[SocketAddr]) -> Option<Resolution> {
-        let mut updates = self.entry(name)?.subscribe();
+    pub(super) async fn wait_for_address_change(
+        &self,
+        name: &str,
+        old: &[SocketAddr],
+    ) -> Option<DnsCacheEntry> {
+        let mut updates = self.get_or_create_entry(name)?.subscribe();
         let moved = updates.wait_for(|cached| cached.differs_from(old)).await;
         moved.ok().as_deref().cloned()
     }
 
     /// Starts a lookup, unless one is running or has just ended.
-    fn refresh(&self, name: &str, entry: &watch::Sender<Resolution>) {
+    fn refresh(&self, name: &str, entry: &watch::Sender<DnsCacheEntry>) {
         let is_due = entry.send_if_modified(|cached| {
             if cached.is_pending()
                 || cached
@@ -213,20 +217,24 @@ impl Resolver {
     }
 
     /// Finds or creates the entry of a name. An IP address has none.
-    fn entry(&self, name: &str) -> Option<watch::Sender<Resolution>> {
-        let new = || watch::Sender::new(Resolution::default());
+    fn get_or_create_entry(&self, name: &str) -> Option<watch::Sender<DnsCacheEntry>> {
+        let new = || watch::Sender::new(DnsCacheEntry::default());
         let is_name = name.parse::<SocketAddr>().is_err();
-        is_name.then(|| self.names().get_or_insert(name.to_owned(), new).clone())
+        is_name.then(|| {
+            self.lock_name_cache()
+                .get_or_insert(name.to_owned(), new)
+                .clone()
+        })
     }
 
-    fn names(&self) -> MutexGuard<'_, NameCache> {
+    fn lock_name_cache(&self) -> MutexGuard<'_, NameCache> {
         self.names.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 fn record_lookup(
     result: io::Result<Vec<SocketAddr>>,
-    entry: &watch::Sender<Resolution>,
+    entry: &watch::Sender<DnsCacheEntry>,
     changes: &watch::Sender<()>,
 ) {
     entry.send_modify(|cached| {
@@ -277,7 +285,10 @@ mod tests {
 
         let changes = resolver.changes();
         RESPONSE.wait();
-        let new = resolver.until_changed(NAME, &old.addresses).await.unwrap();
+        let new = resolver
+            .wait_for_address_change(NAME, &old.addresses)
+            .await
+            .unwrap();
         assert_eq!(new.failure, None);
         assert!(changes.has_changed().unwrap());
         resolver.add_fallback_address(NAME, address(3));

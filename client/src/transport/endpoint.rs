@@ -54,7 +54,7 @@ impl EndpointKeys {
     pub fn endpoint_config(&self) -> EndpointConfig {
         let [reset @ .., c0, c1, c2, c3, c4, c5, c6, c7] = self.0;
         let ids = u64::from_le_bytes([c0, c1, c2, c3, c4, c5, c6, c7]);
-        let mut config = EndpointConfig::new(Arc::new(ResetKey(reset)));
+        let mut config = EndpointConfig::new(Arc::new(StatelessResetKey(reset)));
         config.cid_generator(move || Box::new(HashedConnectionIdGenerator::from_key(ids)));
         config
             .max_udp_payload_size(super::settings::PACKET_BYTES_MAX)
@@ -70,9 +70,9 @@ impl fmt::Debug for EndpointKeys {
 }
 
 /// The secret key that signs QUIC stateless resets, by which a restarted process ends its old connections.
-struct ResetKey([u8; 32]);
+struct StatelessResetKey([u8; 32]);
 
-impl HmacKey for ResetKey {
+impl HmacKey for StatelessResetKey {
     fn sign(&self, data: &[u8], signature_out: &mut [u8]) {
         signature_out.copy_from_slice(blake3::keyed_hash(&self.0, data).as_bytes());
     }
@@ -129,9 +129,9 @@ mod tests {
 
     #[test]
     fn stateless_reset_signature_verifies_only_with_same_key() {
-        let one = ResetKey([1; 32]);
-        let same = ResetKey([1; 32]);
-        let other = ResetKey([2; 32]);
+        let one = StatelessResetKey([1; 32]);
+        let same = StatelessResetKey([1; 32]);
+        let other = StatelessResetKey([2; 32]);
         let mut signature = [0; 32];
         one.sign(b"connection", &mut signature);
         assert!(same.verify(b"connection", &signature).is_ok());

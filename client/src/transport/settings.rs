@@ -34,9 +34,9 @@ pub const PACKET_BYTES_MAX: u16 = 6_400;
 const INITIAL_WINDOW_BYTES: u64 = 10 * PACKET_BYTES_MAX as u64;
 /// How many packets a peer may receive before it must send an acknowledgement. This is fewer than fit
 /// into the initial congestion window.
-const UNACKNOWLEDGED_MAX: u32 = 7;
+const PACKETS_BEFORE_ACK_MAX: u32 = 7;
 /// How long a peer may delay an acknowledgement. This bounds the stall when losses have shrunk the
-/// congestion window below `UNACKNOWLEDGED_MAX` packets.
+/// congestion window below `PACKETS_BEFORE_ACK_MAX` packets.
 const ACK_DELAY: Duration = Duration::from_millis(5);
 
 fn base_config(idle: Duration) -> TransportConfig {
@@ -49,7 +49,7 @@ fn base_config(idle: Duration) -> TransportConfig {
     // An acknowledgement that cannot travel with data needs its own packet, and wakes a thread. So
     // ask the peer to acknowledge less often than every second packet.
     let mut acks = AckFrequencyConfig::default();
-    acks.ack_eliciting_threshold(VarInt::from_u32(UNACKNOWLEDGED_MAX))
+    acks.ack_eliciting_threshold(VarInt::from_u32(PACKETS_BEFORE_ACK_MAX))
         .max_ack_delay(Some(ACK_DELAY));
     config
         .ack_frequency_config(Some(acks))

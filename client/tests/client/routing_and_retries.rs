@@ -81,12 +81,12 @@ async fn routing_follows_ring_update_pushed_by_node() {
     client.put("b", "k", "v").send().await.unwrap();
     // One of the three nodes leaves, and sends the new ring itself.
     let ring = raw::ring(&client).await.unwrap().ring;
-    let token = Token::of(ring.seed(), "b", b"k");
+    let token = Token::for_key(ring.seed(), "b", b"k");
     let leaving = ring.owners(token, Placement::new(1))[0];
     let name = &ring.member(leaving).unwrap().name;
     let number = name[1..].parse::<usize>().unwrap() - 1;
     let rest = ring.members().iter().filter(|member| member.id != leaving);
-    let next = ring.successor(rest.cloned().collect()).unwrap();
+    let next = ring.next_ring(rest.cloned().collect()).unwrap();
     let mut in_a_row = 0;
     wait_until("20 puts in a row avoid the node", async || {
         // A client that has just connected may have missed the first announcement of the ring.

@@ -18,7 +18,7 @@ use quorate_client::{
     transport,
     transport::EndpointKeys,
 };
-use quorate_ring::{Member, Partitions, Phase, Ring};
+use quorate_ring::{Member, PartitionCount, Phase, Ring};
 use quorate_wire::{
     Condition, ErrorBody, ErrorCode, Frame, FrameReader, GetReply, Hello, HelloReply, Request,
     Response, RingReply, Version, WriteReply, decode_body, frame, frame::kind,
@@ -96,7 +96,7 @@ impl MockCluster {
             Member::new(&name, &node.address.to_string(), "z", 1).unwrap()
         };
         let members = nodes.iter().enumerate().map(member).collect();
-        let partitions = Partitions::new(64).unwrap();
+        let partitions = PartitionCount::new(64).unwrap();
         ring.set(Ring::initial(members, partitions, 7, 5).unwrap())
             .unwrap();
         let dir = tempfile::tempdir().unwrap();
@@ -304,7 +304,7 @@ async fn serve(connection: Connection, state: ConnectionContext) -> Option<()> {
             }
         }
         let chunk = receive.read_chunk(usize::MAX, true).await.ok()??;
-        reader.feed(chunk.bytes);
+        reader.push_bytes(chunk.bytes);
     }
 }
 

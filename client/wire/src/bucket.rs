@@ -7,7 +7,7 @@ use crate::{
     bulk_load::{
         BulkLoad, BulkLoadChange, BulkLoads, KeptContents, generation_name, split_generation_name,
     },
-    version::is_zero,
+    value_version::is_zero,
 };
 
 use super::string_enum::string_enum;
@@ -93,7 +93,7 @@ pub enum BucketChange {
     DropIndex(String),
     /// Performs a step of a bulk load, or restores or deletes an earlier bucket generation.
     #[serde(rename = "load")]
-    BulkLoad(BulkLoadChange),
+    Load(BulkLoadChange),
 }
 
 impl BucketChange {
@@ -113,11 +113,11 @@ impl BucketChange {
             Self::Drop => "drop",
             Self::CreateIndex(_) => "index create",
             Self::DropIndex(_) => "index drop",
-            Self::BulkLoad(BulkLoadChange::Begin { .. } | BulkLoadChange::Renew(_)) => "load",
-            Self::BulkLoad(BulkLoadChange::Swap(_)) => "swap",
-            Self::BulkLoad(BulkLoadChange::Cancel(_)) => "cancel-load",
-            Self::BulkLoad(BulkLoadChange::Rollback(_)) => "rollback",
-            Self::BulkLoad(BulkLoadChange::Free(_)) => "free",
+            Self::Load(BulkLoadChange::Begin { .. } | BulkLoadChange::Renew(_)) => "load",
+            Self::Load(BulkLoadChange::Swap(_)) => "swap",
+            Self::Load(BulkLoadChange::Cancel(_)) => "cancel-load",
+            Self::Load(BulkLoadChange::Rollback(_)) => "rollback",
+            Self::Load(BulkLoadChange::Free(_)) => "free",
         }
     }
 }

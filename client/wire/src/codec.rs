@@ -129,7 +129,7 @@ impl Request {
             Self::Put(write) => ("put", &write.bucket[..]),
             Self::Delete(write) => ("delete", &write.bucket[..]),
             Self::Restore(write) => ("restore", &write.bucket[..]),
-            Self::WriteBatch(page) => ("page", &page.bucket[..]),
+            Self::WriteBatch(batch) => ("page", &batch.bucket[..]),
             Self::Keys(keys) => ("keys", &keys.bucket[..]),
             Self::Wait(wait) => ("wait", wait.watched.bucket()),
             Self::Feed(feed) => ("feed", &feed.bucket[..]),

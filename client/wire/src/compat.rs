@@ -4,14 +4,14 @@
 //! cluster version 2 is supported.
 
 use crate::{
-    cause::{Cause, ConnectCause},
     error::ErrorBody,
+    error_cause::{Cause, ConnectCause},
 };
 
-const NOT_APPLIED: &str = "; nothing was applied";
+const NOT_APPLIED_SUFFIX: &str = "; nothing was applied";
 
 /// Maps phrases in the error messages of release 0.4.0 to causes. The first match wins.
-const CAUSES: [(&str, Cause); 10] = [
+const CAUSES_BY_PHRASE: [(&str, Cause); 10] = [
     ("cancelled by its client", Cause::Cancelled),
     ("ask for fewer with a lower r", Cause::ReadQuorum),
     ("ask for fewer", Cause::Quorum),
@@ -30,44 +30,46 @@ const CAUSES: [(&str, Cause); 10] = [
     ("was compacted since", Cause::CounterCompacted),
 ];
 
-const CONNECT_CAUSES: [(&str, ConnectCause); 4] = [
+const CONNECT_CAUSES_BY_PHRASE: [(&str, ConnectCause); 4] = [
     ("certificate", ConnectCause::Certificate),
     ("DNS", ConnectCause::Dns),
     ("IPv6", ConnectCause::NoIpv6),
     ("UDP is blocked", ConnectCause::NoResponse),
 ];
 
-fn find<T: Copy>(phrases: &[(&str, T)], text: &str) -> Option<T> {
+fn find_cause_by_phrase<T: Copy>(phrases: &[(&str, T)], text: &str) -> Option<T> {
     let found = phrases.iter().find(|(phrase, _)| text.contains(phrase));
     found.map(|(_, cause)| *cause)
 }
 
 /// Removes the fields that release 0.4.0 does not know.
-pub fn downgrade(error: &mut ErrorBody) {
+pub fn strip_new_error_fields(error: &mut ErrorBody) {
     error.cause = None;
     error.problem = None;
     error.advice = None;
 }
 
 /// Derives the cause, problem and advice from the message, if a received error has none of them.
-pub fn upgrade(error: &mut ErrorBody) {
+pub fn infer_new_error_fields(error: &mut ErrorBody) {
     if error.cause.is_some() || error.problem.is_some() || error.advice.is_some() {
         return;
     }
     let message = error.message.as_str();
     let split = message.rsplit_once(". ").filter(|(first, last)| {
-        first.ends_with(NOT_APPLIED) || last.contains("ask for fewer") || last.starts_with("Retry ")
+        first.ends_with(NOT_APPLIED_SUFFIX)
+            || last.contains("ask for fewer")
+            || last.starts_with("Retry ")
     });
     let (first, advice) = split.unzip();
-    let problem = first.unwrap_or(message).replace(NOT_APPLIED, "");
-    error.cause = find(&CAUSES, message);
+    let problem = first.unwrap_or(message).replace(NOT_APPLIED_SUFFIX, "");
+    error.cause = find_cause_by_phrase(&CAUSES_BY_PHRASE, message);
     error.problem = (problem != message).then(|| problem.into());
     error.advice = advice.map(Into::into);
 }
 
 /// Derives the cause of a failed connection from its description.
-pub(crate) fn connect_cause(why: &str) -> ConnectCause {
-    find(&CONNECT_CAUSES, why).unwrap_or(ConnectCause::Other)
+pub(crate) fn infer_connect_cause(why: &str) -> ConnectCause {
+    find_cause_by_phrase(&CONNECT_CAUSES_BY_PHRASE, why).unwrap_or(ConnectCause::Other)
 }
 
 #[cfg(test)]
@@ -91,9 +93,9 @@ mod tests {
                 .with_cause(Cause::Quorum),
         ] {
             let mut received = sent.clone();
-            downgrade(&mut received);
+            strip_new_error_fields(&mut received);
             assert_eq!(received, ErrorBody::new(sent.code, &sent.message));
-            upgrade(&mut received);
+            infer_new_error_fields(&mut received);
             assert_eq!(received, sent);
         }
     }
@@ -102,7 +104,7 @@ mod tests {
     fn upgrade_ignores_the_message_of_a_typed_error() {
         let sent = ErrorBody::new(ErrorCode::Conflict, "key cancel-load exists").not_applied();
         let mut received = sent.clone();
-        upgrade(&mut received);
+        infer_new_error_fields(&mut received);
         assert_eq!(received, sent);
     }
 

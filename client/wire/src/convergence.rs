@@ -9,7 +9,7 @@ use std::time::Duration;
 use crate::maintenance::{PairStatus, RepairReport};
 
 /// A replica syncs with only some replicas in another site, so its writes need two rounds to reach all.
-const ROUNDS: u8 = 2;
+const REPAIR_ROUNDS_NEEDED: u8 = 2;
 
 #[derive(Clone, Copy, Debug)]
 struct RepairRound {
@@ -57,7 +57,7 @@ impl ConvergenceWait {
             if !report.pairs.iter().all(has_agreed) {
                 return false;
             }
-            if round.number == ROUNDS {
+            if round.number == REPAIR_ROUNDS_NEEDED {
                 // Merkle roots that still differ are acceptable only if new writes are arriving.
                 return is_written_to;
             }

@@ -5,7 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{cause::Cause, limit::Limit, string_enum::string_enum};
+use super::{error_cause::Cause, resource_limit::Limit, string_enum::string_enum};
 
 string_enum! {
     /// The machine-readable kind of an error.
@@ -142,19 +142,19 @@ impl ErrorBody {
     /// Appends `outcome` to `message`, but not to `problem`. It must start with a separator such as `; `.
     #[must_use]
     pub fn with_outcome(mut self, outcome: &str) -> Self {
-        self.append(outcome);
+        self.append_to_message(outcome);
         self
     }
 
     /// Sets the advice, and appends it to the message as a new sentence.
     #[must_use]
     pub fn with_advice(mut self, advice: &str) -> Self {
-        self.append(&format!(". {advice}"));
+        self.append_to_message(&format!(". {advice}"));
         self.advice = Some(advice.into());
         self
     }
 
-    fn append(&mut self, text: &str) {
+    fn append_to_message(&mut self, text: &str) {
         self.problem
             .get_or_insert_with(|| self.message.as_str().into());
         self.message.push_str(text);

@@ -223,10 +223,10 @@ pub fn append_list<T: Serialize>(
     items: &[T],
     is_positional: impl Fn(&T) -> bool,
 ) -> Result<(), EncodeError> {
-    const ARRAY_32: u8 = 0xdd;
+    const MSGPACK_ARRAY_32: u8 = 0xdd;
     truncate_on_error(out, |out, start| {
         out.put_bytes(0, HEADER_BYTES);
-        out.put_u8(ARRAY_32);
+        out.put_u8(MSGPACK_ARRAY_32);
         // Saturating is safe: a list that long fails the frame size check below.
         out.put_u32(u32::try_from(items.len()).unwrap_or(u32::MAX));
         for item in items {
@@ -313,9 +313,9 @@ pub fn append_cancel(out: &mut BytesMut, id: u64) {
 }
 
 /// Initial buffer size for a body that is still arriving. The buffer grows with the bytes received.
-const FIRST_RESERVE_BYTES: usize = 64 << 10;
+const INITIAL_BODY_BUFFER_BYTES: usize = 64 << 10;
 
-/// Splits a stream into frames, without IO. Pass received bytes to [`feed`](Self::feed), then call
+/// Splits a stream into frames, without IO. Pass received bytes to [`push_bytes`](Self::push_bytes), then call
 /// [`next_frame`](Self::next_frame) until it returns `None`.
 ///
 /// A body that arrives in one chunk is not copied. Other bodies are copied once, and partly twice if
@@ -367,17 +367,17 @@ impl FrameReader {
     }
 
     /// Raises the body size limit to that for responses, once the stream is known to come from a node.
-    pub const fn allow_responses(&mut self) {
+    pub const fn raise_limit_for_responses(&mut self) {
         self.body_max = RESPONSE_BYTES_MAX;
     }
 
     /// Raises the size limit of restore requests to that of responses, for a client that may send them.
-    pub const fn allow_restores(&mut self) {
+    pub const fn raise_limit_for_restores(&mut self) {
         self.allows_restores = true;
     }
 
     /// Gives the reader the next chunk of bytes received from the stream.
-    pub fn feed(&mut self, mut chunk: Bytes) {
+    pub fn push_bytes(&mut self, mut chunk: Bytes) {
         let skipped = self.bytes_to_skip.min(chunk.len());
         self.bytes_to_skip -= skipped;
         chunk.advance(skipped);
@@ -404,7 +404,7 @@ impl FrameReader {
         self.header_filled = 0;
         self.bytes_to_skip = header.length as usize - std::mem::take(&mut self.body).len();
         for chunk in std::mem::take(&mut self.input) {
-            self.feed(chunk);
+            self.push_bytes(chunk);
         }
         Some(header.id)
     }
@@ -467,7 +467,7 @@ impl FrameReader {
             let front = self.input.front_mut()?;
             let taken = front.len().min(length - self.body.len());
             if self.body.capacity() < self.body.len() + taken {
-                let grown = (4 * (self.body.len() + taken)).max(FIRST_RESERVE_BYTES);
+                let grown = (4 * (self.body.len() + taken)).max(INITIAL_BODY_BUFFER_BYTES);
                 self.body.reserve(grown.min(length) - self.body.len());
             }
             self.body.extend_from_slice(&front[..taken]);
@@ -504,12 +504,12 @@ mod tests {
         append(&mut out, kind::PUT, 1, "unwanted").unwrap();
         append(&mut out, kind::GET, 2, "wanted").unwrap();
         let mut reader = FrameReader::new();
-        reader.feed(out.split_to(HEADER_BYTES + 2).freeze());
+        reader.push_bytes(out.split_to(HEADER_BYTES + 2).freeze());
         assert!(frames_of(&mut reader).is_empty());
-        reader.feed(out.split_to(2).freeze());
+        reader.push_bytes(out.split_to(2).freeze());
         assert_eq!(reader.skip_frame(), Some(1));
         assert!(!reader.is_at_boundary());
-        reader.feed(out.freeze());
+        reader.push_bytes(out.freeze());
         assert_eq!(frames_of(&mut reader)[0].id, 2);
         assert!(reader.is_at_boundary());
     }
@@ -539,7 +539,7 @@ mod tests {
             .encode();
             bytes[..4].copy_from_slice(&length.to_le_bytes());
             let mut reader = FrameReader::for_requests();
-            reader.feed(Bytes::copy_from_slice(&bytes));
+            reader.push_bytes(Bytes::copy_from_slice(&bytes));
             let body_max = BODY_BYTES_MAX;
             let too_large = FrameError::TooLarge { length, body_max };
             assert_eq!(reader.next_frame(), Err(too_large));
@@ -566,11 +566,11 @@ mod tests {
             id: 1,
         };
         let mut reader = FrameReader::new();
-        reader.feed(Bytes::copy_from_slice(&header.encode()));
+        reader.push_bytes(Bytes::copy_from_slice(&header.encode()));
         for fed in 1..=100 {
-            reader.feed(Bytes::from_static(&[7; 1000]));
+            reader.push_bytes(Bytes::from_static(&[7; 1000]));
             assert_eq!(reader.next_frame(), Ok(None));
-            assert!(reader.body.capacity() <= 4 * 1000 * fed + FIRST_RESERVE_BYTES);
+            assert!(reader.body.capacity() <= 4 * 1000 * fed + INITIAL_BODY_BUFFER_BYTES);
         }
     }
 
@@ -580,7 +580,7 @@ mod tests {
         append(&mut out, kind::GET, 1, "some words that are long enough").unwrap();
         let chunk = out.freeze();
         let mut reader = FrameReader::new();
-        reader.feed(chunk.clone());
+        reader.push_bytes(chunk.clone());
         let frame = reader.next_frame().unwrap().unwrap();
         assert_eq!(frame.body.as_ptr(), chunk[HEADER_BYTES..].as_ptr());
         assert!(reader.is_at_boundary());
@@ -603,10 +603,10 @@ mod tests {
         let mut out = BytesMut::new();
         append(&mut out, kind::GET_REPLY, 1, &values).unwrap();
         let mut reader = FrameReader::new();
-        reader.feed(out.clone().freeze());
+        reader.push_bytes(out.clone().freeze());
         assert_eq!(frames_of(&mut reader).len(), 1);
         let mut reader = FrameReader::for_requests();
-        reader.feed(out.freeze());
+        reader.push_bytes(out.freeze());
         assert!(reader.next_frame().is_err());
     }
 
@@ -621,7 +621,7 @@ mod tests {
                 append(&mut out, kind::PUT, id, &Bytes::from(vec![7; *size])).unwrap();
             }
             let mut whole = FrameReader::new();
-            whole.feed(out.clone().freeze());
+            whole.push_bytes(out.clone().freeze());
             let expected = frames_of(&mut whole);
             prop_assert_eq!(expected.len(), sizes.len());
 
@@ -631,7 +631,7 @@ mod tests {
             let mut cuts = cuts.iter().cycle();
             while !rest.is_empty() {
                 let cut = rest.len().min(*cuts.next().unwrap());
-                reader.feed(rest.split_to(cut));
+                reader.push_bytes(rest.split_to(cut));
                 got.append(&mut frames_of(&mut reader));
             }
             prop_assert!(reader.is_at_boundary());
@@ -644,7 +644,7 @@ mod tests {
         ) {
             let mut reader = FrameReader::new();
             for chunk in chunks {
-                reader.feed(Bytes::from(chunk));
+                reader.push_bytes(Bytes::from(chunk));
                 while let Ok(Some(_)) = reader.next_frame() {}
             }
         }

@@ -31,64 +31,63 @@
 //! ```
 
 pub mod access;
-pub mod activity;
 pub mod bucket;
 pub mod bulk_load;
-mod cause;
 pub mod codec;
 pub mod compat;
 mod content_type;
 mod convergence;
 pub mod error;
+mod error_cause;
 pub mod feed;
 pub mod frame;
 mod health;
 pub mod hello;
 mod job_progress;
-pub mod limit;
 pub mod maintenance;
-pub mod name;
 pub mod op_id;
 pub mod query;
+pub mod record_name;
 pub mod request;
+pub mod resource_limit;
 pub mod response;
 mod restore;
 pub mod ring;
 pub mod session;
 mod sites;
 mod string_enum;
+pub mod traffic_reports;
 pub mod upgrade;
-pub mod version;
+pub mod value_version;
 mod write_batch;
 
 pub use access::{
     AccessChange, AccessReply, AccessRequest, AccessRules, BadCredentialId, CredentialId,
     CredentialUse, Grant, Subject,
 };
-pub use activity::{BusyKey, BusyName, LargeKey, SlowReport, SlowRequest, TopReport};
 pub use bucket::{
     BucketChange, BucketInfo, BucketOptions, BucketPlacement, BucketRequest, IndexInfo, Mode,
     TermKind, VersionBound,
 };
-pub use cause::{Cause, ConnectCause};
 pub use codec::{DecodeError, decode_body};
 pub use content_type::{BadContentType, ContentType};
 pub use convergence::ConvergenceWait;
 pub use error::{ErrorBody, ErrorCode};
+pub use error_cause::{Cause, ConnectCause};
 pub use feed::{FeedPart, FeedReply, FeedRequest};
 pub use frame::{EncodeError, Frame, FrameError, FrameReader};
 pub use health::{ConditionKind, NodeCondition};
 pub use hello::{Hello, HelloError, HelloReply, PeerHello};
 pub use job_progress::{JobKind, JobProgress, NodeJob};
-pub use limit::Limit;
 pub use maintenance::*;
-pub use name::Name;
-pub use op_id::{OpIdParts, WriterPool};
+pub use op_id::{OpIdAllocator, OpIdParts};
 pub use query::{QueryItem, QueryRange, QueryReply, QueryRequest, QuerySource};
+pub use record_name::Name;
 pub use request::{
     Condition, ExplainRequest, GetRequest, KeysRequest, Request, UpdateKind, WaitRequest,
     WatchedRead, WithTimeout, WriteBasis, WriteGuard, WriteRequest,
 };
+pub use resource_limit::Limit;
 pub use response::{
     AgreementReport, ClusterStatus, CopyState, Explanation, GcBlocker, GetReply, HintReport,
     IndexBuild, KeyItem, KeysReply, NodeState, NodeStatus, ReplicaReport, Response, RingReply,
@@ -99,5 +98,6 @@ pub use ring::{PlanMove, PlanNode, RingPlan, RingRequest, RingStatus, StagedChan
 pub use session::{KeyContexts, SessionToken};
 pub use sites::{BadSites, Sites};
 pub use string_enum::UnknownWord;
-pub use version::{Conflicts, Version};
+pub use traffic_reports::{BusyKey, BusyName, LargeKey, SlowReport, SlowRequest, TopReport};
+pub use value_version::{Conflicts, Version};
 pub use write_batch::{BATCH_WRITES_MAX, BatchWriteOutcome, WriteBatchReply, WriteBatchRequest};

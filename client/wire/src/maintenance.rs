@@ -6,10 +6,10 @@ use quorate_ring::ClusterVersion;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    activity::{SlowReport, TopReport},
     job_progress::JobProgress,
     string_enum::string_enum,
-    version::Version,
+    traffic_reports::{SlowReport, TopReport},
+    value_version::Version,
 };
 
 /// A maintenance request. Its response is the variant of [`MaintenanceReply`] with the same name.

@@ -14,17 +14,17 @@
 
 use crate::{ErrorBody, ErrorCode, Response};
 
-const DATE_SHIFT: u32 = 80;
-const VERSION_AND_VARIANT: u128 = 0xf << 76 | 0b11 << 62;
-const VERSION_7: u128 = 7 << 76 | 0b10 << 62;
-const VERSION_8: u128 = 8 << 76 | 0b10 << 62;
+const TIMESTAMP_SHIFT: u32 = 80;
+const UUID_VERSION_VARIANT_MASK: u128 = 0xf << 76 | 0b11 << 62;
+const UUID_VERSION_7: u128 = 7 << 76 | 0b10 << 62;
+const UUID_VERSION_8: u128 = 8 << 76 | 0b10 << 62;
 /// The bits that all ids of one writer share.
 const WRITER_MASK: u128 = (u64::MAX as u128) << 16;
 
 /// The decoded fields of an operation id. An id that is really a hash may match any variant by chance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OpIdParts {
-    /// An id from a [`WriterPool`], with a writer id and a sequence number.
+    /// An id from a [`OpIdAllocator`], with a writer id and a sequence number.
     Sequenced {
         /// The cluster's time at the first attempt, in Unix milliseconds; zero if it was unknown.
         date_ms: u64,
@@ -49,15 +49,15 @@ impl OpIdParts {
         clippy::cast_possible_truncation,
         reason = "each cast cuts out a field"
     )]
-    pub const fn of(id: u128) -> Self {
-        let time_ms = (id >> DATE_SHIFT) as u64;
-        match id & VERSION_AND_VARIANT {
-            VERSION_8 => Self::Sequenced {
+    pub const fn from_op_id(id: u128) -> Self {
+        let time_ms = (id >> TIMESTAMP_SHIFT) as u64;
+        match id & UUID_VERSION_VARIANT_MASK {
+            UUID_VERSION_8 => Self::Sequenced {
                 date_ms: time_ms,
                 writer: (id >> 16) as u64,
                 number: id as u16,
             },
-            VERSION_7 => Self::UuidV7 { clock_ms: time_ms },
+            UUID_VERSION_7 => Self::UuidV7 { clock_ms: time_ms },
             _ => Self::Opaque,
         }
     }
@@ -65,25 +65,25 @@ impl OpIdParts {
 
 /// Allocates operation ids from reusable writers. It grows to the peak number of concurrent writes.
 #[derive(Debug, Default)]
-pub struct WriterPool {
+pub struct OpIdAllocator {
     /// The last id of each idle writer. The most recent one is used first, so that keys see few writers.
     idle: Vec<u128>,
 }
 
-impl WriterPool {
+impl OpIdAllocator {
     /// Returns the id for a new write. `date_ms` is the cluster's time, or zero if that is unknown.
     /// `random` supplies the id of a new writer if no writer is idle.
-    pub fn begin(&mut self, date_ms: u64, random: impl FnOnce() -> u64) -> u128 {
+    pub fn allocate_op_id(&mut self, date_ms: u64, random: impl FnOnce() -> u64) -> u128 {
         let undated = match self.idle.pop() {
-            Some(last) => (last + 1) & !(u128::MAX << DATE_SHIFT),
-            None => u128::from(random()) << 16 & !VERSION_AND_VARIANT | VERSION_8,
+            Some(last) => (last + 1) & !(u128::MAX << TIMESTAMP_SHIFT),
+            None => u128::from(random()) << 16 & !UUID_VERSION_VARIANT_MASK | UUID_VERSION_8,
         };
-        u128::from(date_ms) << DATE_SHIFT | undated
+        u128::from(date_ms) << TIMESTAMP_SHIFT | undated
     }
 
-    /// Completes the write with this `id` from [`begin`](Self::begin). Its writer is reused only if the write
+    /// Completes the write with this `id` from [`allocate_op_id`](Self::allocate_op_id). Its writer is reused only if the write
     /// succeeded in one attempt or failed its precondition. Without this call, it is never reused.
-    pub fn end(&mut self, id: u128, response: Result<&Response, &ErrorBody>) {
+    pub fn release_op_id(&mut self, id: u128, response: Result<&Response, &ErrorBody>) {
         let is_definite = match response {
             Ok(Response::Written(reply)) => !reply.resent,
             Ok(Response::Error(error)) | Err(error) => {
@@ -112,18 +112,21 @@ mod tests {
 
     #[test]
     fn writer_issues_sequential_op_ids_until_exhausted() {
-        let mut writers = WriterPool::default();
+        let mut writers = OpIdAllocator::default();
         for number in 0..=0xffff {
-            let id = writers.begin(0x0123_4567_89ab, || u64::MAX);
+            let id = writers.allocate_op_id(0x0123_4567_89ab, || u64::MAX);
             assert_eq!(id, 0x0123_4567_89ab_8fff_bfff_ffff_ffff_0000 + number);
-            writers.end(id, Ok(&written(false)));
+            writers.release_op_id(id, Ok(&written(false)));
         }
         let fresh = OpIdParts::Sequenced {
             date_ms: 5,
             writer: 0x8000_8000_0000_0007,
             number: 0,
         };
-        assert_eq!(OpIdParts::of(writers.begin(5, || 7)), fresh);
+        assert_eq!(
+            OpIdParts::from_op_id(writers.allocate_op_id(5, || 7)),
+            fresh
+        );
     }
 
     #[test]
@@ -136,11 +139,19 @@ mod tests {
             (error(ErrorCode::UnknownOutcome), false),
             (error(ErrorCode::Unavailable), false),
         ] {
-            let mut writers = WriterPool::default();
-            let id = writers.begin(1, || 1);
-            assert_ne!(writers.begin(1, || 2), id + 1, "one write at a time");
-            writers.end(id, Ok(&response));
-            assert_eq!(writers.begin(1, || 3) == id + 1, is_reused, "{response:?}");
+            let mut writers = OpIdAllocator::default();
+            let id = writers.allocate_op_id(1, || 1);
+            assert_ne!(
+                writers.allocate_op_id(1, || 2),
+                id + 1,
+                "one write at a time"
+            );
+            writers.release_op_id(id, Ok(&response));
+            assert_eq!(
+                writers.allocate_op_id(1, || 3) == id + 1,
+                is_reused,
+                "{response:?}"
+            );
         }
     }
 }

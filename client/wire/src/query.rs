@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::version::{Version, is_zero};
+use super::value_version::{Version, is_zero};
 
 /// Asks for one page of items, in the order of their sort keys or of their terms.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

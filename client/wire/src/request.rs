@@ -208,7 +208,7 @@ pub struct WriteRequest {
     #[serde(default)]
     pub condition: Condition,
     /// What the write does to the value.
-    #[serde(default, skip_serializing_if = "is_set")]
+    #[serde(default, skip_serializing_if = "is_default_update_kind")]
     pub update: UpdateKind,
     /// In strong buckets: reject the write unless the key has this version. 0 means that the key
     /// does not exist.
@@ -273,7 +273,7 @@ const fn is_zero(number: &u64) -> bool {
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes references")]
-fn is_set(update: &UpdateKind) -> bool {
+fn is_default_update_kind(update: &UpdateKind) -> bool {
     *update == UpdateKind::Set
 }
 

@@ -7,18 +7,18 @@ use serde::{Deserialize, Serialize};
 use super::{
     access::AccessReply,
     bucket::BucketInfo,
-    cause::ConnectCause,
     compat,
     error::ErrorBody,
+    error_cause::ConnectCause,
     feed::FeedReply,
     health::NodeCondition,
     job_progress::{JobProgress, NodeJob},
     maintenance::MaintenanceReply,
-    name::Name,
     query::{QueryItem, QueryReply},
+    record_name::Name,
     ring::{RingPlan, RingStatus},
     string_enum::string_enum,
-    version::Version,
+    value_version::Version,
 };
 
 /// A response; the variant determines the kind of the frame.
@@ -455,7 +455,7 @@ impl NodeStatus {
                 .unreachable_causes
                 .iter()
                 .find(|(name, _)| name == peer);
-            let cause = typed.map_or_else(|| compat::connect_cause(why), |(_, cause)| *cause);
+            let cause = typed.map_or_else(|| compat::infer_connect_cause(why), |(_, cause)| *cause);
             (peer.as_str(), cause, why.as_str())
         })
     }

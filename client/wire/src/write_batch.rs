@@ -20,7 +20,7 @@ pub struct WriteBatchRequest {
     /// The name of the bucket of all writes.
     pub bucket: String,
     /// At most [`BATCH_WRITES_MAX`] writes without a context, in any order. Their own timeouts are ignored.
-    #[serde(deserialize_with = "bounded_writes")]
+    #[serde(deserialize_with = "deserialize_bounded_writes")]
     pub writes: Vec<WriteRequest>,
     /// Milliseconds left until the request's deadline.
     pub timeout_ms: u32,
@@ -66,7 +66,9 @@ pub enum BatchWriteOutcome {
 }
 
 /// Decodes at most [`BATCH_WRITES_MAX`] writes, because a decoded write can be far larger than its encoding.
-fn bounded_writes<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<WriteRequest>, D::Error> {
+fn deserialize_bounded_writes<'de, D: Deserializer<'de>>(
+    from: D,
+) -> Result<Vec<WriteRequest>, D::Error> {
     struct WritesVisitor;
     impl<'de> Visitor<'de> for WritesVisitor {
         type Value = Vec<WriteRequest>;

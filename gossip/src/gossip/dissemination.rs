@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use quorate_ring::NodeId;
 use rand::RngExt as _;
 
-use super::{Event, Gossip, MemberEntry, Output, SYNC_RETRY_PROBES};
+use super::{Event, Gossip, MemberEntry, Output, SYNC_RETRY_PROBE_INTERVALS};
 use crate::{
     member::{MemberState, MemberUpdate},
     message::{Message, MessageKind, SYNC_UPDATES_MAX, UPDATES_MAX},
@@ -137,11 +137,11 @@ impl Gossip {
     }
 
     /// Sends the next range of the membership table to a random neighbour that is not down.
-    pub(super) fn push_sync_range(&mut self, now: Instant) {
+    pub(super) fn push_membership_range(&mut self, now: Instant) {
         let pause = if self.is_sync_acked {
             self.config.sync_interval
         } else {
-            self.config.probe_interval * SYNC_RETRY_PROBES
+            self.config.probe_interval * SYNC_RETRY_PROBE_INTERVALS
         };
         self.next_sync = now + self.health.scale_timeout(pause);
         let live = self.neighbours_in_state(|state| state != MemberState::Down);
@@ -150,7 +150,7 @@ impl Gossip {
         }
         let to = live[self.sync_rng.random_range(0..live.len())];
         let first = self.sync_cursor;
-        let (last, next) = self.sync_range_end(first);
+        let (last, next) = self.membership_range_end(first);
         self.sync_cursor = next;
         self.is_sync_acked = false;
         let range = self.members.range(first..=last);
@@ -160,7 +160,7 @@ impl Gossip {
     }
 
     /// Returns the last member of the sync range that starts at `first`, and the start of the next range.
-    fn sync_range_end(&self, first: NodeId) -> (NodeId, NodeId) {
+    fn membership_range_end(&self, first: NodeId) -> (NodeId, NodeId) {
         let mut rest = self.members.range(first..).skip(SYNC_UPDATES_MAX - 1);
         let last = rest.next().map(|(node, _)| *node);
         match (last, rest.next()) {
@@ -234,13 +234,13 @@ mod tests {
         let process = (NodeUuid::new(1), 1);
         let peers = [2, 3].map(NodeId::new);
         let me = NodeId::new(1);
-        let mut gossip = Gossip::new(Config::lan(), me, process, peers, 1, start);
+        let mut gossip = Gossip::new(Config::for_lan(), me, process, peers, 1, start);
         report(&mut gossip, start, MemberState::Up);
         gossip.mark_alive(start, peers[1]);
         report(&mut gossip, start, MemberState::Down);
-        assert_eq!(gossip.state(peers[1]), Some(MemberState::Suspect));
+        assert_eq!(gossip.member_state(peers[1]), Some(MemberState::Suspect));
         let later = start + Duration::from_mins(1);
         report(&mut gossip, later, MemberState::Down);
-        assert_eq!(gossip.state(peers[1]), Some(MemberState::Down));
+        assert_eq!(gossip.member_state(peers[1]), Some(MemberState::Down));
     }
 }

@@ -43,8 +43,13 @@ impl Gossip {
         let live: Vec<NodeId> = live.map(|(node, _)| *node).collect();
         let mut neighbours = BTreeSet::new();
         for ring in 0..self.config.neighbour_rings {
-            let own = ring_position(ring, self.me.node);
-            let ahead = |node: &NodeId| (ring_position(ring, *node).wrapping_sub(own), *node);
+            let own = neighbour_ring_position(ring, self.me.node);
+            let ahead = |node: &NodeId| {
+                (
+                    neighbour_ring_position(ring, *node).wrapping_sub(own),
+                    *node,
+                )
+            };
             let distances = live.iter().map(ahead);
             let adjacent = [distances.clone().min(), distances.max()];
             neighbours.extend(adjacent.into_iter().flatten().map(|(_, node)| node));
@@ -94,13 +99,13 @@ impl Gossip {
         } else {
             self.neighbours.iter().copied().collect()
         };
-        nodes.retain(|node| self.state(*node).is_some_and(&predicate));
+        nodes.retain(|node| self.member_state(*node).is_some_and(&predicate));
         nodes
     }
 }
 
 /// Returns a member's position on one of the hash rings that determine neighbours.
-fn ring_position(ring: usize, node: NodeId) -> u64 {
+fn neighbour_ring_position(ring: usize, node: NodeId) -> u64 {
     let salt = (ring as u64) << 48;
     Pcg64Mcg::seed_from_u64(node.get() ^ salt).random()
 }

@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// The maximum number of indirect pings that this node runs concurrently on behalf of other members.
-const RELAYS_MAX: usize = 64;
+const RELAYED_PINGS_MAX: usize = 64;
 
 impl Gossip {
     pub(super) fn start_probe(&mut self, now: Instant, target: NodeId) {
@@ -75,25 +75,25 @@ impl Gossip {
         sequence: u64,
         target: NodeId,
     ) {
-        if !self.members.contains_key(&target) || self.relays.len() >= RELAYS_MAX {
+        if !self.members.contains_key(&target) || self.relays.len() >= RELAYED_PINGS_MAX {
             return;
         }
         self.sequence += 1;
         // If the target does not respond, the nack must reach the requester before the requester's probe
         // expires, which is one probe interval after it began.
         let config = &self.config;
-        let probe_timeout = config.probe_interval.saturating_sub(config.probe_timeout);
+        let time_left = config.probe_interval.saturating_sub(config.probe_timeout);
         let relay = RelayedPing {
             requester: from,
             requester_sequence: sequence,
-            nack_at: Some(now + probe_timeout / 2),
+            nack_at: Some(now + time_left / 2),
             expires_at: now + self.config.probe_interval,
         };
         self.relays.insert(self.sequence, relay);
         self.send(target, MessageKind::Ping(self.sequence));
     }
 
-    pub(super) fn expire_relays(&mut self, now: Instant) {
+    pub(super) fn expire_relayed_pings(&mut self, now: Instant) {
         let mut nacks_due = Vec::new();
         self.relays.retain(|_, relay| {
             if relay.nack_at.is_some_and(|at| at <= now) {
@@ -216,7 +216,7 @@ impl Gossip {
 
     /// Chooses the next member to probe. Each pass covers all neighbours that are not down, in random
     /// order (SWIM, section 4.3). In some rounds a member that is down is probed instead.
-    pub(super) fn next_target(&mut self) -> Option<NodeId> {
+    pub(super) fn next_probe_target(&mut self) -> Option<NodeId> {
         self.probe_round = self.probe_round.wrapping_add(1);
         if self.are_neighbours_stale || self.is_rotation_due() {
             self.choose_neighbours();
@@ -239,7 +239,7 @@ impl Gossip {
                 self.probe_order = live.into();
             }
             let target = self.probe_order.pop_front()?;
-            if self.state(target) != Some(MemberState::Down) {
+            if self.member_state(target) != Some(MemberState::Down) {
                 return Some(target);
             }
         }

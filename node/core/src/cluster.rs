@@ -9,53 +9,53 @@ use bytes::Bytes;
 use litemap::LiteMap;
 use quorate_gossip::{Gossip, Instant, MemberState, Message as GossipMessage};
 use quorate_ring::{ClusterConfig, ClusterVersion, Member, NodeId, NodeUuid, Phase, Ring, Token};
-use quorate_wire::{Cause, ConditionKind, ErrorBody, ErrorCode, Limit, NodeCondition, name};
+use quorate_wire::{Cause, ConditionKind, ErrorBody, ErrorCode, Limit, NodeCondition, record_name};
 
 use crate::{
     cluster::{
-        access::AccessTable,
-        addresses::AddressBook,
-        buckets::{BadCatalogue, Bucket, Catalogue},
+        address_book::AddressBook,
+        authorization::AccessTable,
+        buckets::{Bucket, Catalogue, CatalogueDecodeError},
         heartbeats::Heartbeats,
-        options::Options,
+        node_options::Options,
         pending_members::PendingMember,
     },
     effect::{
-        api::{HostStatus, Moment},
-        event::Event,
+        node_io::{ClockReading, HostStatus},
+        observability_event::Event,
         outbox::Outbox,
     },
     message::{Message, RpcId},
-    model::{gc_epoch::GcEpoch, limits::Limits, versions::ContextKey},
+    model::{gc_epoch::GcEpoch, limits::Limits, versions::ContextMacKey},
     storage::{
         BucketId, RecordKey,
-        gap::Gap,
-        identity::{Identity, lifecycle::Lifecycle},
+        data_dir_identity::{Identity, process_state::Lifecycle},
+        lost_range::Gap,
         merkle_trie::Depth,
     },
 };
 
-pub mod access;
-pub(crate) mod addresses;
-mod admission;
+pub(crate) mod address_book;
+pub mod authorization;
 pub mod buckets;
 pub mod double_bootstrap;
 mod health;
 pub(crate) mod heartbeats;
-pub mod hedging;
+pub mod hedged_read_budget;
 pub(crate) mod hybrid_clock;
-pub(crate) mod majority_cache;
+pub(crate) mod key_owners;
+pub(crate) mod majority_quorum_cache;
 pub(crate) mod members;
-pub(crate) mod options;
-pub(crate) mod owners;
+mod node_admission;
+pub(crate) mod node_options;
 pub(crate) mod peer_latency;
 pub mod pending_members;
+mod strong_version_floors;
 pub mod unopenable_store;
-mod version_floors;
 
 /// The minimum size of a site that can operate while cut off from the others. In a smaller site, no majority
 /// could outvote a node with a wrong clock or an outdated data directory.
-const SITE_MEMBERS_MIN: usize = 3;
+const AUTONOMOUS_SITE_MEMBERS_MIN: usize = 3;
 /// An unusable address, given to clients for a removed member that is still listed in the old ring.
 const NO_ADDRESS: &str = "0.0.0.0:0";
 
@@ -78,12 +78,12 @@ pub(crate) struct HealthObservations {
 pub(crate) struct Cluster {
     pub(crate) me: NodeId,
     /// The time at which the node received the request, message or timeout that it is handling.
-    pub(crate) now: Moment,
+    pub(crate) now: ClockReading,
     pub(crate) limits: Limits,
     pub(crate) started_at: Instant,
     pub(crate) id: u128,
     pub(crate) name: String,
-    pub(crate) context_key: ContextKey,
+    pub(crate) context_key: ContextMacKey,
     /// The ring with which the cluster was bootstrapped.
     pub(crate) initial_ring: Arc<Ring>,
     /// The current cluster configuration.
@@ -126,13 +126,17 @@ impl Cluster {
     /// # Errors
     ///
     /// If the stored catalogue cannot be read.
-    pub(crate) fn new(options: &Options, seed: u64, now: Moment) -> Result<Self, BadCatalogue> {
+    pub(crate) fn new(
+        options: &Options,
+        seed: u64,
+        now: ClockReading,
+    ) -> Result<Self, CatalogueDecodeError> {
         let initial_ring = Arc::clone(&options.initial_ring);
         // Until a bucket is changed, the default bucket's settings come from the cluster's initial
         // ring. They must not change with the number of members.
         let config = options.stored_ring.current_config(&initial_ring);
-        let catalogue = Catalogue::of_config(&config, initial_ring.replicas_limit())?;
-        let (ring, other) = read_and_second_rings(&config);
+        let catalogue = Catalogue::from_config(&config, initial_ring.replicas_limit())?;
+        let (ring, other) = read_and_extra_write_rings(&config);
         let process_id = (options.identity.uuid, options.identity.boot_count);
         let gossip = options.gossip.clone();
         let mut cluster = Self {
@@ -152,7 +156,7 @@ impl Cluster {
                 now.mono,
             ),
             heartbeats: Heartbeats::new(seed, now.mono),
-            access: Arc::new(AccessTable::of_config(&config)?),
+            access: Arc::new(AccessTable::from_config(&config)?),
             initial_ring,
             config,
             ring,
@@ -170,7 +174,7 @@ impl Cluster {
             health: HealthObservations::default(),
             gaps: Vec::new(),
         };
-        cluster.update_remote_members();
+        cluster.update_remote_site_members();
         Ok(cluster)
     }
 
@@ -180,7 +184,7 @@ impl Cluster {
     }
 
     /// Updates gossip's list of the members in other sites.
-    fn update_remote_members(&mut self) {
+    fn update_remote_site_members(&mut self) {
         let mut distant = self.config.members_of_both_rings();
         distant.retain(|node| self.is_in_remote_site(*node));
         self.gossip.set_remote_site_members(distant);
@@ -226,50 +230,58 @@ impl Cluster {
     }
 
     /// True if a majority of this site's members satisfy `counts`. Always false unless the ring has several
-    /// sites and this one is large enough to operate alone (`SITE_MEMBERS_MIN`).
+    /// sites and this one is large enough to operate alone (`AUTONOMOUS_SITE_MEMBERS_MIN`).
     pub(crate) fn is_majority_of_site(&self, counts: impl Fn(NodeId) -> bool) -> bool {
-        let members = self.ring.members_in(self.site()).map(|member| member.id);
+        let members = self
+            .ring
+            .members_in_site(self.site())
+            .map(|member| member.id);
         self.ring.has_several_sites() && {
             let all = members.clone().count();
-            SITE_MEMBERS_MIN <= all && all < 2 * members.filter(|node| counts(*node)).count()
+            AUTONOMOUS_SITE_MEMBERS_MIN <= all
+                && all < 2 * members.filter(|node| counts(*node)).count()
         }
     }
 
     /// Checks that this release can decode the buckets and the access table of a configuration.
-    pub(crate) fn check_readable(&self, config: &ClusterConfig) -> Result<(), BadCatalogue> {
+    pub(crate) fn check_config_decodable(
+        &self,
+        config: &ClusterConfig,
+    ) -> Result<(), CatalogueDecodeError> {
         if config.buckets != self.config.buckets {
-            Catalogue::of_config(config, self.initial_ring.replicas_limit())?;
+            Catalogue::from_config(config, self.initial_ring.replicas_limit())?;
         }
-        AccessTable::of_config(config).map(drop)
+        AccessTable::from_config(config).map(drop)
     }
 
-    /// Switches to `config`, which must be [readable](Self::check_readable). Returns the previous one.
+    /// Switches to `config`, which must be [readable](Self::check_config_decodable). Returns the previous one.
     pub(crate) fn adopt_config(&mut self, config: &Arc<ClusterConfig>) -> Arc<ClusterConfig> {
         assert!(
             self.config.epoch < config.epoch,
             "the epoch in force only rises"
         );
-        (self.ring, self.second_ring) = read_and_second_rings(config);
+        (self.ring, self.second_ring) = read_and_extra_write_rings(config);
         let checked = "only a readable configuration is stored";
-        if config.buckets != self.config.buckets || !self.ring.rules().is_empty() {
+        if config.buckets != self.config.buckets || !self.ring.placement_rules().is_empty() {
             let agreed =
-                Catalogue::of_config(config, self.initial_ring.replicas_limit()).expect(checked);
+                Catalogue::from_config(config, self.initial_ring.replicas_limit()).expect(checked);
             self.catalogue = agreed;
         }
         if config.access != self.config.access {
-            let agreed = AccessTable::of_config(config).expect(checked);
+            let agreed = AccessTable::from_config(config).expect(checked);
             self.access = Arc::new(agreed);
         }
         let before = std::mem::replace(&mut self.config, Arc::clone(config));
-        self.update_remote_members();
+        self.update_remote_site_members();
         before
     }
 
     /// Returns the depth of the Merkle trees, in O(members) time. The depth is derived from the
     /// configuration, so nodes with the same epoch agree on it.
-    pub(crate) fn tree_depth(&self) -> Depth {
-        let of =
-            |ring: &Ring| Depth::for_members(ring.members(), self.limits.tree_depth_thresholds);
+    pub(crate) fn merkle_tree_depth(&self) -> Depth {
+        let of = |ring: &Ring| {
+            Depth::for_cluster_size(ring.members(), self.limits.tree_depth_thresholds)
+        };
         of(&self.ring).min(self.second_ring.as_deref().map_or(Depth::MAX, of))
     }
 
@@ -318,7 +330,7 @@ impl Cluster {
             Lifecycle::Serving | Lifecycle::ServingSite | Lifecycle::Isolated => true,
             Lifecycle::Unregistered | Lifecycle::Quarantining => false,
             Lifecycle::Rebuilding => {
-                let directory = self.config.directory(self.me);
+                let directory = self.config.member_data_dir_id(self.me);
                 directory.is_none_or(|directory| directory == NodeUuid::NONE)
             }
         }
@@ -326,10 +338,12 @@ impl Cluster {
 
     /// True if this node's data directory may lack records that the node has acknowledged.
     pub(crate) fn must_rebuild(&self, identity: &Identity) -> bool {
-        match self.config.directory(self.me) {
+        match self.config.member_data_dir_id(self.me) {
             // A node that is joining the ring fetches all its records anyway, so earlier losses do
             // not matter.
-            None if self.config.strong_directory(self.me) == Some(identity.uuid) => false,
+            None if self.config.data_dir_id_for_strong_keys(self.me) == Some(identity.uuid) => {
+                false
+            }
             // This is the only member, so no other node has records that it lacks.
             Some(_) if self.config.voters.len() == 1 => false,
             Some(directory) if directory != NodeUuid::ANY => directory != identity.uuid,
@@ -347,12 +361,12 @@ impl Cluster {
     }
 
     /// True for nodes that have joined the cluster and are not in the ring.
-    pub(crate) fn is_pending(&self, name: &str) -> bool {
-        self.pending_members.contains_key(&NodeId::of_name(name))
+    pub(crate) fn is_pending_member(&self, name: &str) -> bool {
+        self.pending_members.contains_key(&NodeId::from_name(name))
     }
 
     /// Returns the deadline for a client's timeout, which is capped at `timeout_max`.
-    pub(crate) fn deadline(&self, timeout_ms: u32) -> Instant {
+    pub(crate) fn request_deadline(&self, timeout_ms: u32) -> Instant {
         let timeout = Duration::from_millis(u64::from(timeout_ms));
         self.now.mono + timeout.min(self.limits.timeout_max)
     }
@@ -364,13 +378,13 @@ impl Cluster {
     }
 
     /// True if the cluster has too many members for all-to-all messages.
-    pub(crate) fn is_large(&self) -> bool {
+    pub(crate) fn is_too_large_for_broadcast(&self) -> bool {
         self.config.voters.len() > self.limits.small_cluster_peers + 1
     }
 
     /// True if this node pushes state changes to `node`. A large cluster pushes only to gossip neighbours.
     pub(crate) fn pushes_updates_to(&self, node: NodeId) -> bool {
-        !self.is_large() || self.gossip.is_neighbour(node)
+        !self.is_too_large_for_broadcast() || self.gossip.is_neighbour(node)
     }
 
     /// Returns the unreachable members of the ring. If this node is isolated from all its gossip neighbours,
@@ -413,10 +427,11 @@ impl Cluster {
     /// True unless the node is unadmitted or gossip reports it down. A node that is up may be unreachable.
     pub(crate) fn is_up(&self, node: NodeId) -> bool {
         node == self.me
-            || (self.gossip.state(node) != Some(MemberState::Down) && !self.is_unadmitted(node))
+            || (self.gossip.member_state(node) != Some(MemberState::Down)
+                && !self.is_unadmitted(node))
     }
 
-    pub(crate) fn name(&self, node: NodeId) -> String {
+    pub(crate) fn node_name(&self, node: NodeId) -> String {
         let pending = || {
             self.pending_members
                 .get(&node)
@@ -451,22 +466,25 @@ impl Cluster {
         })
     }
 
-    pub(crate) fn names(&self, nodes: impl IntoIterator<Item = NodeId>) -> Vec<String> {
-        let mut names: Vec<_> = nodes.into_iter().map(|node| self.name(node)).collect();
+    pub(crate) fn node_names(&self, nodes: impl IntoIterator<Item = NodeId>) -> Vec<String> {
+        let mut names: Vec<_> = nodes.into_iter().map(|node| self.node_name(node)).collect();
         names.sort_unstable();
         names
     }
 
     /// Returns the record key for a client's key and sort key in a bucket.
     pub(crate) fn record_key(&self, bucket: &Bucket, key: &Bytes, sort: &[u8]) -> RecordKey {
-        let token = Token::of(self.ring.seed(), &bucket.info.name, key);
-        let item = bucket.info.sorted.then(|| name::encode_item(key, sort));
+        let token = Token::for_key(self.ring.seed(), &bucket.info.name, key);
+        let item = bucket
+            .info
+            .sorted
+            .then(|| record_name::encode_item(key, sort));
         RecordKey::new(token.get(), bucket.id, item.unwrap_or_else(|| key.clone()))
     }
 
     /// Returns the message that sends a record to a replica. `gc_epoch` is this node's GC epoch at the time
     /// when it read or created the record.
-    pub(crate) fn replicate_message(
+    pub(crate) fn build_replicate_message(
         &self,
         record_key: &RecordKey,
         id: RpcId,
@@ -503,11 +521,11 @@ impl Cluster {
         needed: usize,
         replicas: &[NodeId],
     ) -> ErrorBody {
-        let down = self.names(replicas.iter().copied().filter(|n| !self.reaches(*n)));
+        let down = self.node_names(replicas.iter().copied().filter(|n| !self.reaches(*n)));
         let up = replicas.len() - down.len();
         let is_read = option == "r";
         let all = replicas.len();
-        let (cause, advice) = if !self.is_in_this_site(bucket) && up == 0 && all > 0 {
+        let (cause, advice) = if !self.has_replicas_in_this_site(bucket) && up == 0 && all > 0 {
             (
                 None,
                 format!("; the bucket has no replicas in site {}", self.site()),
@@ -540,7 +558,7 @@ impl Cluster {
         };
         let message = format!(
             "{} reaches {up} of {all} replicas, {needed} needed (unreachable: {})",
-            self.name(self.me),
+            self.node_name(self.me),
             down.join(", "),
         );
         let error = ErrorBody {
@@ -562,9 +580,9 @@ pub(crate) fn is_ring_member(config: &ClusterConfig, node: NodeId) -> bool {
 
 /// Returns the ring that serves reads and, during a ring change, the second ring in which writes
 /// need a quorum.
-pub(crate) fn read_and_second_rings(config: &ClusterConfig) -> (Arc<Ring>, Option<Arc<Ring>>) {
+pub(crate) fn read_and_extra_write_rings(config: &ClusterConfig) -> (Arc<Ring>, Option<Arc<Ring>>) {
     (
-        Arc::new(config.read_ring()),
+        Arc::new(config.ring_for_reads()),
         config.write_only_ring().map(Arc::new),
     )
 }

@@ -2,8 +2,8 @@
 //!
 //! Components do no I/O. They queue effects in the `outbox`, and the node passes these to the server.
 
-pub mod activity;
-pub mod api;
-pub mod event;
-pub(crate) mod notice;
+pub(crate) mod internal_message;
+pub mod node_io;
+pub mod observability_event;
 pub(crate) mod outbox;
+pub mod request_tracking;

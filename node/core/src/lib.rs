@@ -78,8 +78,8 @@ pub mod runtime;
 pub mod serve;
 pub mod storage;
 
-pub use serve::put::timing::date_in_id;
-pub use serve::range::{
+pub use serve::put::timestamp_and_expiry::send_time_in_op_id;
+pub use serve::range_read::{
     cursor::{CursorScope, cursor_position},
-    listing::listing_cursor,
+    key_listing::listing_cursor,
 };

@@ -2,12 +2,12 @@
 
 pub(crate) mod agreement;
 pub mod anti_entropy;
+pub(crate) mod corrupt_record_recovery;
+pub(crate) mod data_directory;
 pub(crate) mod expiry;
 pub(crate) mod gc;
 pub(crate) mod handoff;
 pub(crate) mod hints;
-pub(crate) mod lifecycle;
-pub(crate) mod progress_reports;
 pub(crate) mod rebalance;
-pub(crate) mod record_recovery;
+pub(crate) mod ring_change_reports;
 pub(crate) mod transfer;

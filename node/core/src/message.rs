@@ -10,18 +10,18 @@
 
 pub mod anti_entropy;
 pub mod batch;
-pub(crate) mod call;
+pub mod change_feed;
 mod common;
-pub mod feed;
-pub mod fetch;
+pub mod config_paxos;
+pub mod fetch_record;
 pub mod gc;
 pub mod handoff;
 pub mod hint;
 pub mod maintenance;
-pub mod paxos;
-pub mod range;
-pub mod ring;
-pub mod strong;
+pub mod range_read;
+pub mod ring_change;
+pub(crate) mod rpc;
+pub mod strong_paxos;
 #[cfg(test)]
 mod tests;
 pub mod wire;
@@ -35,25 +35,29 @@ use serde::{Deserialize, Serialize};
 
 pub use quorate_wire::CredentialId;
 
-pub use self::common::{Principal, ReplicaState, Role, RpcId, TraceParent, TrafficClass, WriteAck};
+pub use self::common::{
+    Principal, ReplicaKeyState, Role, RpcId, TraceParent, TrafficClass, WriteAck,
+};
 use self::{
     anti_entropy::TreeMessage,
-    feed::WatchRequest,
-    fetch::{Fetch, FetchReply, FindAbsent},
+    change_feed::WatchRequest,
+    fetch_record::{Fetch, FetchReply, FindAbsentKeys},
     gc::GcMessage,
     handoff::{Handoff, HandoffReceipt},
     hint::HintMessage,
     maintenance::MaintenanceMessage,
-    range::{PageRejection, RangePage, ReadRange},
-    ring::RingMessage,
-    strong::{StrongRequest, StrongVote},
+    range_read::{PageRejection, RangePage, ReadRange},
+    ring_change::RingMessage,
+    strong_paxos::{StrongRequest, StrongVote},
 };
 pub use crate::storage::BucketId;
 use crate::{
     model::gc_epoch::GcEpoch,
     storage::{
         RecordKey,
-        identity::incarnation_table::{Announcement, DirectoryVerdict, KnownIncarnation},
+        data_dir_identity::member_incarnations::{
+            DataDirAnnouncement, DataDirVerdict, KnownIncarnation,
+        },
     },
 };
 
@@ -71,7 +75,7 @@ pub type ClientAddresses = BTreeMap<ClientProtocol, String>;
 
 /// A [`Message::Replicate`] that one owner relays within its site. Each owner responds to the coordinator.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Relay {
+pub struct RelayedReplicate {
     /// The node that coordinates the write.
     pub coordinator: NodeId,
     /// The owners to which the receiver passes the message on.
@@ -89,7 +93,7 @@ pub struct Relay {
     pub gc_epoch: GcEpoch,
 }
 
-impl Relay {
+impl RelayedReplicate {
     /// Returns the message that the coordinator would have sent directly.
     #[must_use]
     pub fn into_replicate(self) -> Message {
@@ -137,7 +141,7 @@ pub enum Message {
         gc_epoch: GcEpoch,
     },
     /// A `Replicate` for the owners of another site.
-    Relay(Box<Relay>),
+    Relay(Box<RelayedReplicate>),
     /// The response to a `Replicate`.
     Replicated {
         /// The id of the [`Message::Replicate`] request.
@@ -299,7 +303,7 @@ pub enum Message {
     Announce {
         /// The sender's data directory and the latest checkpoints of its history, which reveal a rollback.
         #[serde(rename = "who")]
-        announcement: Announcement,
+        announcement: DataDirAnnouncement,
         /// A data directory that the process has abandoned because another process used it too.
         #[serde(rename = "left")]
         abandoned_uuid: Option<NodeUuid>,
@@ -308,7 +312,7 @@ pub enum Message {
         peer_incarnations: Vec<KnownIncarnation>,
     },
     /// The response to an `Announce`, sent once the responding node has stored the announcement durably.
-    Announced(AnnounceResponse),
+    Announced(DataDirAnnounceResponse),
     /// Probes whether the receiver is reachable from the sender.
     Heartbeat {
         /// The heartbeat's id, which [`Message::HeartbeatResponse`] repeats.
@@ -337,7 +341,7 @@ pub enum Message {
         note: Bytes,
     },
     /// One second of request statistics. The server sends and receives it, at most once; the core ignores it.
-    Load(Box<LoadReport>),
+    Load(Box<ClientTrafficReport>),
     /// Asks a replica which keys it lacks.
     FindAbsent {
         /// The request's id.
@@ -345,7 +349,7 @@ pub enum Message {
         /// The epoch of the sender's configuration.
         epoch: RingEpoch,
         /// The keys.
-        request: FindAbsent,
+        request: FindAbsentKeys,
     },
     /// The reply to [`Message::FindAbsent`].
     FoundAbsent {
@@ -359,7 +363,7 @@ pub enum Message {
 /// Statistics of the client requests that one node completed in one second.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct LoadReport {
+pub struct ClientTrafficReport {
     /// The second, in Unix time by the cluster's clock.
     pub second: u64,
     /// Number of gets.
@@ -409,7 +413,7 @@ pub struct ForwardRequest {
 
 /// A member's response to an `Announce`: whether the announced process may use its data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AnnounceResponse {
+pub struct DataDirAnnounceResponse {
     /// The announced data directory.
     pub uuid: NodeUuid,
     /// The sequence number of the data directory's checkpoint (incarnation) that was announced.
@@ -419,7 +423,7 @@ pub struct AnnounceResponse {
     pub nonce: u64,
     /// Whether the process may continue under the data directory's UUID.
     #[serde(rename = "opinion")]
-    pub verdict: DirectoryVerdict,
+    pub verdict: DataDirVerdict,
     /// The epoch of the responding node's cluster configuration.
     pub epoch: RingEpoch,
     /// True if the data of the responding node counts towards read quorums.

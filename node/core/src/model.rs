@@ -7,5 +7,5 @@ pub mod json;
 pub mod key;
 pub mod limits;
 pub mod quorum;
-pub mod transfer_share;
+pub mod transfer_time_share;
 pub mod versions;

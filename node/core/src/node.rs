@@ -5,25 +5,25 @@
 //!
 //! | input | routed in |
 //! |---|---|
-//! | a client's request | `requests` |
-//! | a peer's message | `messages` |
-//! | a completion of the store | `completions`, and `configuration` if it has stored one |
-//! | the time | `timer` |
+//! | a client's request | `request_routing` |
+//! | a peer's message | `message_routing` |
+//! | a completion of the store | `store_completions`, and `config_adoption` if it has stored one |
+//! | the time | `timer_table` |
 //!
 //! The server runs the node under one lock, so an input must use index lookups rather than iterate over all
 //! requests, watchers or buckets. The exceptions are a new configuration and data loss, which affect all.
 
-mod completions;
 mod components;
-mod configuration;
+mod config_adoption;
 #[cfg(test)]
 pub(crate) mod fixture;
 mod internal_queues;
-mod messages;
-mod requests;
+mod message_routing;
+mod request_routing;
 mod ring_changes;
-mod timer;
-pub(crate) mod view;
+pub(crate) mod state_view;
+mod store_completions;
+mod timer_table;
 
 use std::collections::BTreeSet;
 
@@ -32,22 +32,22 @@ use quorate_ring::{Member, NodeId};
 use quorate_wire::{ErrorBody, ErrorCode, NodeCondition, Request, Response};
 
 use crate::{
-    cluster::{buckets::BadCatalogue, pending_members::JoinResponse},
+    cluster::{buckets::CatalogueDecodeError, pending_members::JoinResponse},
     effect::{
-        activity::timeline::Timeline,
-        api::{HostStatus, KnownMembers, Moment, Output, RequestId},
-        event::Event,
+        node_io::{ClockReading, HostStatus, KnownMembers, Output, RequestId},
+        observability_event::Event,
+        request_tracking::timeline::Timeline,
     },
     message::{ClientProtocol, Message, Principal, TraceParent, maintenance::ScrubProgress},
     node::components::Components,
     runtime::context::SharedState,
-    storage::{Completion, gap::Gap},
+    storage::{Completion, lost_range::Gap},
 };
 
 pub use crate::{
-    cluster::{options::Options, pending_members::META_MEMBERS_KEY},
-    node::view::StateView,
-    storage::ring::{META_CONFIG_KEY, StoredRing},
+    cluster::{node_options::Options, pending_members::META_MEMBERS_KEY},
+    node::state_view::StateView,
+    storage::cluster_state::{META_CONFIG_KEY, StoredClusterState},
 };
 
 /// A node of the cluster.
@@ -71,14 +71,16 @@ impl Node {
     /// # Errors
     ///
     /// If the stored catalogue cannot be read.
-    pub fn new(options: Options, now: Moment) -> Result<Self, BadCatalogue> {
+    pub fn new(options: Options, now: ClockReading) -> Result<Self, CatalogueDecodeError> {
         let mut shared = SharedState::new(&options, now)?;
         for state in &options.stored_ring.unreadable {
             shared.out.event(Event::UnreadableMetadata(state));
         }
         let unfinished = options.stored_ring.quarantine_reason();
         let mut components = Components::new(options, &shared.cluster);
-        shared.replica.set_tree_depth(shared.cluster.tree_depth());
+        shared
+            .replica
+            .set_tree_depth(shared.cluster.merkle_tree_depth());
         components.derived_tables().configure(&shared.cx());
         if let Some(why) = unfinished {
             components
@@ -98,7 +100,7 @@ impl Node {
     /// Handles a client's request. Exactly one [`Output::Reply`] follows.
     pub fn handle_request(
         &mut self,
-        now: Moment,
+        now: ClockReading,
         id: RequestId,
         principal: &Principal,
         request: Request,
@@ -107,7 +109,7 @@ impl Node {
         self.shared.out.activity.begin(now, id, principal, &request);
         self.components
             .handle_request(&mut self.shared, id, principal, request);
-        self.shared.out.activity.leave();
+        self.shared.out.activity.clear_current_request();
         self.components.drain_queues(&mut self.shared);
     }
 
@@ -125,7 +127,7 @@ impl Node {
     /// Records, for `top` and `slow`, a request that the server itself has rejected. Produces no output.
     pub fn record_rejection(
         &mut self,
-        now: Moment,
+        now: ClockReading,
         id: RequestId,
         principal: &Principal,
         request: &Request,
@@ -133,12 +135,12 @@ impl Node {
     ) {
         let activity = &mut self.shared.out.activity;
         activity.begin(now, id, principal, request);
-        activity.on_reply(id, response);
-        activity.leave();
+        activity.on_client_reply(id, response);
+        activity.clear_current_request();
     }
 
     /// Cancels client requests. Each of them still gets exactly one reply, now or later.
-    pub fn handle_cancel(&mut self, now: Moment, ids: &BTreeSet<RequestId>) {
+    pub fn handle_cancel(&mut self, now: ClockReading, ids: &BTreeSet<RequestId>) {
         self.shared.cluster.now = now;
         for id in ids {
             self.shared.out.activity.on_cancel(*id);
@@ -150,7 +152,7 @@ impl Node {
     }
 
     /// Handles a message from another node. Messages from unknown and unadmitted nodes are ignored.
-    pub fn handle_message(&mut self, now: Moment, from: NodeId, message: Message) {
+    pub fn handle_message(&mut self, now: ClockReading, from: NodeId, message: Message) {
         self.shared.cluster.now = now;
         if !self.shared.cluster.is_known_node(from)
             || self.shared.cluster.is_unadmitted(from)
@@ -170,7 +172,7 @@ impl Node {
     }
 
     /// Handles the completion of a store command.
-    pub fn handle_completion(&mut self, now: Moment, completion: Completion) {
+    pub fn handle_completion(&mut self, now: ClockReading, completion: Completion) {
         self.shared.cluster.now = now;
         if self.components.store_failed {
             return;
@@ -181,9 +183,9 @@ impl Node {
     }
 
     /// Runs everything that is due. Early calls are harmless.
-    pub fn handle_timeout(&mut self, now: Moment) {
+    pub fn handle_timeout(&mut self, now: ClockReading) {
         self.shared.cluster.now = now;
-        timer::fire_due(&mut self.components, &mut self.shared);
+        timer_table::fire_due(&mut self.components, &mut self.shared);
         self.components.drain_queues(&mut self.shared);
     }
 
@@ -193,7 +195,7 @@ impl Node {
         if self.components.store_failed {
             return None;
         }
-        timer::next_timeout(&self.components, &self.shared)
+        timer_table::next_timeout(&self.components, &self.shared)
     }
 
     /// Removes and returns the oldest queued output.
@@ -216,12 +218,12 @@ impl Node {
 
     /// Replaces the health conditions that only the server can observe: those of the disk and the
     /// certificates.
-    pub fn handle_host_conditions(&mut self, now: Moment, conditions: Vec<NodeCondition>) {
+    pub fn handle_host_health(&mut self, now: ClockReading, conditions: Vec<NodeCondition>) {
         let cluster = &mut self.shared.cluster;
         cluster.now = now;
-        let before = cluster.blocking_condition(cluster.me);
+        let before = cluster.ring_change_blocker(cluster.me);
         cluster.health.host_conditions = conditions;
-        if cluster.blocking_condition(cluster.me) != before {
+        if cluster.ring_change_blocker(cluster.me) != before {
             self.components.broadcast_progress(&mut self.shared.cx());
         }
     }
@@ -229,16 +231,19 @@ impl Node {
     /// Reports the store's gaps: token ranges in which corrupt blocks were dropped. Call it before
     /// the completion of any scan that may have met a new gap. The node refills the gaps from other
     /// replicas, and then deletes their markers.
-    pub fn handle_gaps(&mut self, gaps: Vec<Gap>) {
-        self.components.record_gaps(&mut self.shared, gaps);
+    pub fn handle_lost_ranges(&mut self, gaps: Vec<Gap>) {
+        self.components.record_lost_ranges(&mut self.shared, gaps);
     }
 
     /// Returns the number of the latest compaction request, once the scrub that precedes the compaction
     /// has ended and the store may begin to compact.
     #[must_use]
-    pub fn compaction_due(&self) -> Option<u64> {
+    pub fn due_compaction_request(&self) -> Option<u64> {
         let requested = self.components.compaction_requested;
-        (self.components.anti_entropy.has_scrubbed(requested)
+        (self
+            .components
+            .anti_entropy
+            .is_requested_scrub_done(requested)
             && !self.components.expiry.is_expiring())
         .then_some(requested)
     }
@@ -260,7 +265,12 @@ impl Node {
 
     /// Handles the response to a repeated join request, which lets a member catch up even if all members it
     /// knew have been replaced. `from` must have responded at an address that the operator has configured.
-    pub fn handle_join_response(&mut self, now: Moment, from: NodeId, response: &JoinResponse) {
+    pub fn handle_join_response(
+        &mut self,
+        now: ClockReading,
+        from: NodeId,
+        response: &JoinResponse,
+    ) {
         let SharedState { cluster, out, .. } = &mut self.shared;
         cluster.now = now;
         if cluster.config.removed.contains(&from) {
@@ -276,10 +286,10 @@ impl Node {
     }
 
     /// Records that a process at `address` has connected as `peer`, and no other process responds as `peer`.
-    pub fn handle_new_process(&mut self, now: Moment, peer: NodeId, address: &str) {
+    pub fn handle_new_peer_process(&mut self, now: ClockReading, peer: NodeId, address: &str) {
         let SharedState { cluster, out, .. } = &mut self.shared;
         cluster.now = now;
-        cluster.reclaim_address(out, peer, address);
+        cluster.override_clone_address(out, peer, address);
         self.components.drain_queues(&mut self.shared);
     }
 
@@ -291,11 +301,11 @@ impl Node {
     /// another address; `overloaded` if too many nodes are pending.
     pub fn handle_join_request(
         &mut self,
-        now: Moment,
+        now: ClockReading,
         member: &Member,
     ) -> Result<JoinResponse, ErrorBody> {
         self.shared.cluster.now = now;
-        if !self.view().is_ready() || self.view().is_unadmitted(self.shared.cluster.me) {
+        if !self.view().is_ready() || self.view().awaits_join_approval(self.shared.cluster.me) {
             let message = "this node is not ready yet; try again, or try another node";
             return Err(ErrorBody::new(ErrorCode::Unavailable, message));
         }
@@ -313,14 +323,16 @@ impl Node {
     /// # Errors
     ///
     /// As for [`handle_join_request`](Self::handle_join_request).
-    pub fn handle_unopenable_report(
+    pub fn handle_peer_store_unopenable(
         &mut self,
-        now: Moment,
+        now: ClockReading,
         member: &Member,
         message: &str,
     ) -> Result<JoinResponse, ErrorBody> {
         let response = self.handle_join_request(now, member);
-        self.shared.cluster.record_unopenable(member.id, message);
+        self.shared
+            .cluster
+            .record_unopenable_store(member.id, message);
         Ok(JoinResponse {
             report: Some(self.view().replica_report()),
             ..response?
@@ -329,7 +341,7 @@ impl Node {
 
     /// Starts the shutdown. Returns the end of the grace period, after which all client requests are rejected
     /// as `draining`. If the node was already draining, the period counts from the start of the drain.
-    pub fn shut_down(&mut self, now: Moment) -> Instant {
+    pub fn shut_down(&mut self, now: ClockReading) -> Instant {
         self.shared.cluster.now = now;
         let rejects_at = self.shared.cluster.begin_shutdown();
         self.components.broadcast_progress(&mut self.shared.cx());
@@ -345,7 +357,7 @@ impl Node {
     /// Advertises this node's `HOST:PORT` for a client protocol to its peers. `None` withdraws the address.
     pub fn advertise_address(
         &mut self,
-        now: Moment,
+        now: ClockReading,
         protocol: ClientProtocol,
         address: Option<String>,
     ) {
@@ -355,7 +367,7 @@ impl Node {
 
     /// Returns the progress of this node's scrub. `begin` first requests a new pass over all
     /// records.
-    pub fn scrub(&mut self, begin: bool) -> ScrubProgress {
+    pub fn start_or_poll_scrub(&mut self, begin: bool) -> ScrubProgress {
         self.components
             .anti_entropy
             .on_scrub_request(&self.shared.cx(), begin)

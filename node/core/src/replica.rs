@@ -11,34 +11,34 @@
 //!
 //! Access control, quorum sizes and key placement are the responsibility of the callers.
 
-pub(crate) mod absence_proof;
+pub(crate) mod absent_key_tracking;
 mod cache;
-mod coordinate;
+mod coordinate_write;
 mod corruption;
 mod counter;
 mod counter_compaction;
+mod data_dir_identity;
 mod expiry;
-mod fallback_shards;
+mod fallback_counter_shards;
 mod gc;
 mod hint_index;
 mod hint_queries;
-mod identity;
-mod index_entries;
 mod io_batch_state;
 mod io_batching;
-mod job;
+mod job_queue;
+mod key_job;
 mod local_record;
-mod location;
 pub(crate) mod merkle_hash;
-mod ownership;
 mod paxos_jobs;
-mod queue;
 mod read_reply;
+mod record_location;
+mod secondary_index_entries;
 mod size_limit;
-mod strong;
+mod store_writes;
+mod strong_paxos;
 #[cfg(test)]
 mod tests;
-mod writes;
+mod unowned_record_removal;
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -53,24 +53,24 @@ use smallvec::SmallVec;
 use quorate_wire::Limit;
 
 use self::{
-    absence_proof::{RangeTracker, RangeTrackers},
+    absent_key_tracking::{RangeWriteTracker, RangeWriteTrackers},
     cache::RecordCache,
     corruption::CorruptionTracker,
-    counter::Counters,
+    counter::CounterWriteState,
     expiry::expire,
     hint_index::HintIndex,
-    io_batch_state::{BatchedRead, JobSlice},
-    job::{ActiveKey, JobWait, NextWrite, WritePurpose},
+    io_batch_state::{BatchedRead, JobGroupIo},
+    key_job::{ActiveKey, AwaitedStoreWrite, CoalescedWrite, WritePurpose},
     local_record::encode_record,
 };
 use crate::{
     model::{gc_epoch::GcEpoch, limits::Limits, versions::DotAllocator},
     storage::{
         Command, IoId, RecordKey, Unreadable,
+        data_dir_identity::{Identity, process_state::Lifecycle},
         format::Record,
-        gap::Gap,
-        gc_epochs::{GcEpochs, slot_of},
-        identity::{Identity, lifecycle::Lifecycle},
+        gc_epochs::{GcEpochs, slot_of_token},
+        lost_range::Gap,
         merkle_trie::Depth,
         scan::StoreRange,
     },
@@ -79,13 +79,13 @@ use crate::{
 pub(crate) use self::{
     corruption::{Corruption, CorruptionId},
     hint_index::HintSummary,
-    job::{
-        Caller, CompactionVote, FetchOptions, GcRequest, Job, JobResult, Merge, OpHandle,
+    key_job::{
+        Caller, CounterCompactionVote, FetchOptions, GcRequest, Job, JobResult, Merge, OpHandle,
         RecordChange, RecordWrite, Rejection, WriteIntent,
     },
     local_record::{LocalRecord, StoredRecord},
-    location::Location,
     paxos_jobs::{AcceptorVote, PaxosResult, Proposal},
+    record_location::Location,
 };
 
 #[expect(clippy::disallowed_types, reason = "it is never iterated")]
@@ -113,7 +113,7 @@ pub(crate) struct Replica {
     active_keys: BTreeMap<Location, Box<ActiveKey>>,
     cache: RecordCache,
     hints: HintIndex,
-    pub(crate) counters: Counters,
+    pub(crate) counters: CounterWriteState,
     /// The depth of the Merkle trees.
     depth: Depth,
     /// For each Merkle leaf, how many writes of its records are in progress.
@@ -122,8 +122,8 @@ pub(crate) struct Replica {
     pending_writes: ByIoId<WritePurpose>,
     /// The store's reads in progress.
     pending_reads: ByIoId<BatchedRead>,
-    slice: JobSlice,
-    pub(crate) range_trackers: RangeTrackers,
+    slice: JobGroupIo,
+    pub(crate) range_trackers: RangeWriteTrackers,
     /// The id of the last write that the store has completed or rejected.
     last_completed_write: IoId,
     /// The last I/O id issued before the store last lost records. Reads up to this id may be stale.
@@ -166,13 +166,13 @@ impl Replica {
             active_keys: BTreeMap::new(),
             cache: RecordCache::new(limits.cache_bytes_max),
             hints: HintIndex::new(limits),
-            counters: Counters::new(limits),
+            counters: CounterWriteState::new(limits),
             depth: Depth::MIN,
             writes_per_leaf: BTreeMap::new(),
             pending_writes: <_>::default(),
             pending_reads: <_>::default(),
-            slice: JobSlice::default(),
-            range_trackers: RangeTrackers::default(),
+            slice: JobGroupIo::default(),
+            range_trackers: RangeWriteTrackers::default(),
             last_completed_write: IoId(0),
             last_io_before_gap: IoId(0),
             pending_write_bytes: 0,
@@ -193,7 +193,7 @@ impl Replica {
     /// Returns the current GC epoch of the token's slot. Records carry it, so that replicas can reject copies
     /// that were read before a GC round.
     pub(crate) fn gc_epoch(&self, token: u64) -> GcEpoch {
-        self.gc_epochs.of_slot(slot_of(token))
+        self.gc_epochs.epoch_of_slot(slot_of_token(token))
     }
 
     pub(crate) const fn lifecycle(&self) -> Lifecycle {
@@ -202,7 +202,7 @@ impl Replica {
 
     /// True while the node sets all its records aside (quarantines them), because they may hold deleted
     /// data. It reads and merges no records meanwhile.
-    pub(crate) const fn is_quarantining(&self) -> bool {
+    pub(crate) const fn is_quarantining_records(&self) -> bool {
         matches!(self.lifecycle, Lifecycle::Quarantining)
     }
 
@@ -212,7 +212,7 @@ impl Replica {
     }
 
     /// True if this node's data counts towards read quorums.
-    pub(crate) const fn counts_for_reads(&self) -> bool {
+    pub(crate) const fn counts_for_read_quorum(&self) -> bool {
         self.counts_for_reads
     }
 
@@ -227,16 +227,16 @@ impl Replica {
 
     /// Returns the id of the known corruption of this key's record, if any.
     pub(crate) fn corruption_id(&self, key: &RecordKey) -> Option<CorruptionId> {
-        self.corruptions.id(&key.into())
+        self.corruptions.corruption_id_at(&key.into())
     }
 
     /// Stops tracking the keys that were unreadable only because they lay in this lost token range.
-    pub(crate) fn on_gap_closed(&mut self, gap: Gap) {
-        self.corruptions.on_gap_closed(gap);
+    pub(crate) fn on_lost_range_recovered(&mut self, gap: Gap) {
+        self.corruptions.on_lost_range_recovered(gap);
     }
 
     /// Sets the lost token ranges in which writes no longer wait for recovery. They must have no strong keys.
-    pub(crate) fn set_unrecoverable(&mut self, gaps: Vec<Gap>) {
+    pub(crate) fn set_unrecoverable_ranges(&mut self, gaps: Vec<Gap>) {
         self.corruptions.unrecoverable = gaps;
     }
 
@@ -256,22 +256,22 @@ impl Replica {
     }
 
     /// Returns a number that changes whenever this node finds a corrupt record.
-    pub(crate) const fn last_corruption(&self) -> CorruptionId {
+    pub(crate) const fn last_corruption_id(&self) -> CorruptionId {
         self.corruptions.last_id()
     }
 
     /// Takes the next notification that the store has completed a write of a record.
-    pub(crate) fn poll_change(&mut self) -> Option<RecordChange> {
+    pub(crate) fn poll_record_change(&mut self) -> Option<RecordChange> {
         self.changes.pop_front()
     }
 
     /// Returns the durable state of each key in the token range that has jobs or writes in progress.
     /// Skips hints, and keys that are still being read.
-    pub(crate) fn active_durable_states(
+    pub(crate) fn active_keys_durable_states(
         &self,
         tokens: RangeInclusive<u64>,
     ) -> impl Iterator<Item = (&RecordKey, &LocalRecord)> {
-        let first = Location::own(RecordKey::first(*tokens.start()));
+        let first = Location::own_record(RecordKey::token_lower_bound(*tokens.start()));
         let entries = self.active_keys.range(first..);
         entries
             .take_while(move |(location, _)| location.key.token <= *tokens.end())
@@ -280,18 +280,18 @@ impl Replica {
     }
 
     /// Starts tracking writes to a range of this node's records. Call this before scanning the range.
-    pub(crate) fn track_range(&mut self, keys: StoreRange) -> RangeTracker {
-        let active = self.active_durable_states(keys.tokens());
+    pub(crate) fn track_writes_in_range(&mut self, keys: StoreRange) -> RangeWriteTracker {
+        let active = self.active_keys_durable_states(keys.token_range());
         let in_progress: Vec<Bytes> = active.map(|(key, _)| key.store_key()).collect();
-        self.range_trackers.begin(keys, &in_progress)
+        self.range_trackers.start_tracking(keys, &in_progress)
     }
 
     /// True if the key has no job in progress, no cached record and no known corruption.
-    pub(crate) fn has_no_state_for(&self, key: &RecordKey) -> bool {
+    pub(crate) fn has_no_in_memory_state(&self, key: &RecordKey) -> bool {
         let location = key.into();
         !self.active_keys.contains_key(&location)
             && self.cache.peek(&location).is_none()
-            && self.corruptions.id(&location).is_none()
+            && self.corruptions.corruption_id_at(&location).is_none()
     }
 
     /// Caches a key's absence, just proved by a range tracker, so that its next write needs no read.
@@ -329,7 +329,7 @@ impl Replica {
     }
 
     /// True if a record of this Merkle leaf is being written.
-    pub(crate) fn is_writing_leaf(&self, leaf: u32) -> bool {
+    pub(crate) fn has_write_in_merkle_leaf(&self, leaf: u32) -> bool {
         self.writes_per_leaf.contains_key(&leaf)
     }
 
@@ -348,7 +348,7 @@ impl Replica {
     }
 
     /// Queues a job; its [`JobResult`] comes out of [`poll_job_result`](Self::poll_job_result).
-    pub(crate) fn submit(
+    pub(crate) fn submit_job(
         &mut self,
         limits: &Limits,
         io_ids: &mut u64,
@@ -362,7 +362,7 @@ impl Replica {
             return self.reject_at_limit(caller, location, Limit::StoreQueueBytes);
         }
         if let Some(entry) = self.active_keys.remove(&location) {
-            return self.submit_to_active(limits, io_ids, location, entry, caller, job);
+            return self.submit_to_busy_key(limits, io_ids, location, entry, caller, job);
         }
         let from_cache = self
             .cache
@@ -382,7 +382,7 @@ impl Replica {
         match from_cache {
             // Serve a read of a cached record immediately, without creating an `ActiveKey`.
             Some(record_state) if matches!(job, Job::Read) => {
-                self.extend_epoch_lease(io_ids);
+                self.reserve_more_actor_epochs(io_ids);
                 self.job_results
                     .push_back((caller, location, JobResult::Read(record_state)));
             }
@@ -392,7 +392,7 @@ impl Replica {
             Some(record_state) => self.run_jobs(
                 io_ids,
                 location,
-                Box::new(ActiveKey::cached(record_state)),
+                Box::new(ActiveKey::from_cached_record(record_state)),
                 Some((caller, job)),
             ),
             None if matches!(&job, Job::Merge(merge) if merge.is_known_absent)
@@ -400,13 +400,13 @@ impl Replica {
             {
                 let entry = Box::new(ActiveKey {
                     is_reading: false,
-                    ..ActiveKey::reading()
+                    ..ActiveKey::awaiting_store_read()
                 });
                 self.run_jobs(io_ids, location, entry, Some((caller, job)));
             }
             None => {
-                let mut entry = Box::new(ActiveKey::reading());
-                if let Some(limit) = self.queue_limit(limits, &entry, &job) {
+                let mut entry = Box::new(ActiveKey::awaiting_store_read());
+                if let Some(limit) = self.exceeded_queue_limit(limits, &entry, &job) {
                     return self.reject_at_limit(caller, location, limit);
                 }
                 self.read_key(io_ids, location.clone(), caller.is_background(&job));
@@ -428,12 +428,12 @@ impl Replica {
     /// Empties the cache and invalidates all range trackers, because the store may have lost records.
     pub(crate) fn clear_cache(&mut self) {
         self.cache.clear();
-        self.range_trackers = RangeTrackers::default();
+        self.range_trackers = RangeWriteTrackers::default();
     }
 
     /// Handles the loss of records in a corrupt block: clears the cache, and repeats the reads and writes in
     /// progress. Otherwise a lost record could still appear to be stored, and would never be refetched.
-    pub(crate) fn on_gap_opened(&mut self, io_ids: &mut u64) {
+    pub(crate) fn on_range_lost(&mut self, io_ids: &mut u64) {
         self.clear_cache();
         // The lost records may have had the only trace of this node's latest dots.
         self.dot_allocator.retire_actors();
@@ -441,7 +441,7 @@ impl Replica {
         let mut entries = std::mem::take(&mut self.active_keys);
         for (location, entry) in &mut entries {
             if !entry.writes.is_empty() && matches!(entry.latest, LocalRecord::Present(_)) {
-                entry.invalidate_chunks();
+                entry.force_chunk_rewrite();
                 self.store_latest_state(io_ids, entry, location, None, <_>::default());
             }
         }
@@ -472,14 +472,14 @@ impl Replica {
             record_state = LocalRecord::Absent;
         }
         if let Some(mut entry) = self.active_keys.remove(&location) {
-            if record_state.is_suspect() && !location.is_hint() {
+            if record_state.may_lack_writes() && !location.is_hint() {
                 let location = location.clone();
                 let corruption = match record_state {
                     LocalRecord::Unreadable => Corruption::Unreadable(location),
                     LocalRecord::Absent | LocalRecord::Present(_) => Corruption::Suspect(location),
                 };
                 self.corruptions.on_corruption_found(&corruption);
-                let id = self.corruptions.id(corruption.location());
+                let id = self.corruptions.corruption_id_at(corruption.location());
                 // Report the corruption only if no merge that repairs it is queued already.
                 let recovery = |(_, job): &(_, Job)| matches!(job, Job::Merge(merge) if merge.repairs_corruption == id);
                 if !entry.queue.iter().any(recovery) {
@@ -504,13 +504,13 @@ impl Replica {
 
     /// Puts `entry` back among the active keys if it still has jobs or writes in progress. Otherwise
     /// moves its record to the cache, unless the record may lack writes (is suspect).
-    fn keep_active_or_cache(&mut self, location: Location, entry: Box<ActiveKey>) {
+    fn keep_key_active_or_cache(&mut self, location: Location, entry: Box<ActiveKey>) {
         if entry.is_reading || !entry.queue.is_empty() || !entry.writes.is_empty() {
             self.active_keys.insert(location, entry);
             return;
         }
         debug_assert!(
-            entry.latest.bytes() == entry.durable.bytes(),
+            entry.latest.encoded_bytes() == entry.durable.encoded_bytes(),
             "an idle key has no change that is not stored"
         );
         if let LocalRecord::Present(stored) = &entry.durable
@@ -540,7 +540,7 @@ impl Replica {
     ) {
         self.queued_bytes -= std::mem::take(&mut entry.queued_bytes);
         let mut callers = SmallVec::new();
-        let mut next = NextWrite::default();
+        let mut next = CoalescedWrite::default();
         while let Some((caller, job)) = entry.queue.pop_front().or_else(|| new.take()) {
             entry.skips_cache |= matches!(
                 caller,
@@ -557,7 +557,7 @@ impl Replica {
                 self.read_key(io_ids, location.clone(), caller.is_background(&job));
                 entry.queued_bytes = job.peer_value_bytes();
                 self.queued_bytes += entry.queued_bytes;
-                entry.queue.push_front(caller.operation(), (caller, job));
+                entry.queue.push_front(caller.op_handle(), (caller, job));
                 if let Some((caller, job)) = new {
                     self.enqueue(&mut entry, caller, job);
                 }
@@ -566,10 +566,10 @@ impl Replica {
             }
             let waits = self.run_job(io_ids, &mut entry, &location, caller, job, &mut next);
             let (writes, vote) = match waits {
-                JobWait::No => continue,
-                JobWait::ForNextWrite => (true, None),
-                JobWait::ForPendingWrites => (false, None),
-                JobWait::ForVote(vote, writes) => (writes, Some(vote)),
+                AwaitedStoreWrite::No => continue,
+                AwaitedStoreWrite::ForNextWrite => (true, None),
+                AwaitedStoreWrite::ForPendingWrites => (false, None),
+                AwaitedStoreWrite::ForVote(vote, writes) => (writes, Some(vote)),
             };
             next.changed |= writes;
             // A job that changed nothing may have seen state that is not durable yet. Its caller then
@@ -580,7 +580,8 @@ impl Replica {
                 write.callers.push((caller, vote));
             } else {
                 let durable = self.durable_writes || location.is_hint();
-                let result = vote.map_or(JobResult::Stored { durable }, JobResult::voted);
+                let result =
+                    vote.map_or(JobResult::Stored { durable }, JobResult::from_acceptor_vote);
                 self.job_results
                     .push_back((caller, location.clone(), result));
             }
@@ -589,7 +590,7 @@ impl Replica {
             && let LocalRecord::Present(stored) = &entry.latest
         {
             if stored.record.suspect {
-                self.corruptions.on_suspect_write(&location);
+                self.corruptions.on_incomplete_overwrite(&location);
             } else {
                 self.corruptions.on_recovered(&location);
             }
@@ -599,12 +600,12 @@ impl Replica {
                 io_ids,
                 &mut entry,
                 &location,
-                sync.then(hint_index::sync_marker),
+                sync.then(hint_index::write_forcing_fsync),
                 callers,
             );
         }
-        self.extend_epoch_lease(io_ids);
-        self.keep_active_or_cache(location, entry);
+        self.reserve_more_actor_epochs(io_ids);
+        self.keep_key_active_or_cache(location, entry);
     }
 
     /// Runs one job on a record in memory, and returns which write its result has to wait for.
@@ -615,28 +616,28 @@ impl Replica {
         location: &Location,
         caller: Caller,
         job: Job,
-        next: &mut NextWrite,
-    ) -> JobWait {
+        next: &mut CoalescedWrite,
+    ) -> AwaitedStoreWrite {
         let is_idle = !next.changed && entry.writes.is_empty();
         match job {
             // These jobs compare with the durable record, so they would miss a pending change. Reject them.
             Job::DeleteIfUnchanged(..) | Job::Quarantine(..) | Job::Gc(_) if !is_idle => {
                 self.reject_job(caller, location.clone(), Rejection::PreconditionFailed);
-                JobWait::No
+                AwaitedStoreWrite::No
             }
             Job::Read | Job::ReadDurable => {
                 entry.was_read = true;
-                next.changed |= matches!(job, Job::ReadDurable) && entry.invalidate_chunks();
+                next.changed |= matches!(job, Job::ReadDurable) && entry.force_chunk_rewrite();
                 let result = JobResult::Read(entry.durable.clone());
                 self.job_results
                     .push_back((caller, location.clone(), result));
-                JobWait::No
+                AwaitedStoreWrite::No
             }
             Job::ReadLatest => {
                 let result = JobResult::Read(entry.latest.clone());
                 self.job_results
                     .push_back((caller, location.clone(), result));
-                JobWait::No
+                AwaitedStoreWrite::No
             }
             Job::Merge(merge) => self.apply_merge(entry, location, caller, merge),
             Job::MergeSynced(merge) => {
@@ -648,31 +649,33 @@ impl Replica {
             Job::Expire { before_ms } => expire(entry, location, before_ms),
             Job::DeleteIfUnchanged(record, _) => {
                 self.drop_record(io_ids, entry, location, caller, &record);
-                JobWait::No
+                AwaitedStoreWrite::No
             }
             Job::Quarantine(record, now_ms) => {
-                self.quarantine(io_ids, entry, location, caller, &record, now_ms);
-                JobWait::No
+                self.quarantine_record(io_ids, entry, location, caller, &record, now_ms);
+                AwaitedStoreWrite::No
             }
             Job::Remove => {
                 if !next.changed {
                     self.remove(io_ids, entry, location);
                 }
-                JobWait::ForPendingWrites
+                AwaitedStoreWrite::ForPendingWrites
             }
             Job::EndRecovery { deletes_unreadable } => {
-                self.end_recovery(io_ids, entry, location, deletes_unreadable)
+                self.finish_record_recovery(io_ids, entry, location, deletes_unreadable)
             }
             Job::Gc(agreed) => {
                 self.collect_garbage(io_ids, entry, location, caller, agreed);
-                JobWait::No
+                AwaitedStoreWrite::No
             }
             Job::VoteOnCompaction(vote) => {
                 match self.vote_on_compaction(entry, location, caller, &vote) {
-                    JobWait::No => JobWait::No,
-                    waits @ (JobWait::ForNextWrite
-                    | JobWait::ForPendingWrites
-                    | JobWait::ForVote(..)) => self.require_fsync(waits, true, &mut next.must_sync),
+                    AwaitedStoreWrite::No => AwaitedStoreWrite::No,
+                    waits @ (AwaitedStoreWrite::ForNextWrite
+                    | AwaitedStoreWrite::ForPendingWrites
+                    | AwaitedStoreWrite::ForVote(..)) => {
+                        self.require_fsync(waits, true, &mut next.must_sync)
+                    }
                 }
             }
             Job::CompactCounter(base) => self.commit_compaction(entry, location, caller, *base),
@@ -680,7 +683,7 @@ impl Replica {
                 if is_idle {
                     self.drop_stale_index_entry(io_ids, entry, location, stale, &indexes);
                 }
-                JobWait::No
+                AwaitedStoreWrite::No
             }
             Job::Promise(round) => {
                 let voted = self.promise(entry, location, round);
@@ -698,7 +701,7 @@ impl Replica {
                 }
                 Err(why) => {
                     self.reject_job(caller, location.clone(), why);
-                    JobWait::No
+                    AwaitedStoreWrite::No
                 }
             },
             Job::Recover(corruption, round, state) => {
@@ -707,23 +710,23 @@ impl Replica {
         }
     }
 
-    fn end_recovery(
+    fn finish_record_recovery(
         &mut self,
         io_ids: &mut u64,
         entry: &mut ActiveKey,
         location: &Location,
         deletes_unreadable: bool,
-    ) -> JobWait {
+    ) -> AwaitedStoreWrite {
         match &entry.latest {
             LocalRecord::Present(stored) if stored.record.suspect => {
                 entry.latest =
                     encode_record(&location.key, stored.record.version_set.clone(), false);
-                return JobWait::ForNextWrite;
+                return AwaitedStoreWrite::ForNextWrite;
             }
             LocalRecord::Unreadable if deletes_unreadable => self.remove(io_ids, entry, location),
             LocalRecord::Present(_) | LocalRecord::Unreadable | LocalRecord::Absent => {}
         }
-        JobWait::ForPendingWrites
+        AwaitedStoreWrite::ForPendingWrites
     }
 
     /// Merges a state from another node into the key's latest state.
@@ -733,11 +736,11 @@ impl Replica {
         location: &Location,
         caller: Caller,
         mut merge: Merge,
-    ) -> JobWait {
+    ) -> AwaitedStoreWrite {
         let local = entry.latest.version_set();
-        if !merge.incoming.complete_delta(&merge.base, local) {
+        if !merge.incoming.fill_delta_from_local(&merge.base, local) {
             self.reject_job(caller, location.clone(), Rejection::BaseMissing);
-            return JobWait::No;
+            return AwaitedStoreWrite::No;
         }
         if merge.incoming.ballot().is_some()
             || local.is_some_and(|record_state| record_state.ballot().is_some())
@@ -748,17 +751,17 @@ impl Replica {
             Ok(received) => received,
             Err(error) => {
                 self.reject_job(caller, location.clone(), error.into());
-                return JobWait::No;
+                return AwaitedStoreWrite::No;
             }
         };
         // After a merge over a corrupt record, the record stays suspect (it may lack writes), unless the
         // merge brings the state of all other replicas.
         let recovers = merge.repairs_corruption.is_some()
-            && merge.repairs_corruption == self.corruptions.id(location);
+            && merge.repairs_corruption == self.corruptions.corruption_id_at(location);
         let replaces_loss = || received.changed && self.corruptions.is_unrecoverable(&location.key);
-        let suspect = entry.latest.is_suspect() && !recovers && !replaces_loss();
-        if !received.changed && suspect == entry.latest.is_suspect() {
-            return JobWait::ForPendingWrites;
+        let suspect = entry.latest.may_lack_writes() && !recovers && !replaces_loss();
+        if !received.changed && suspect == entry.latest.may_lack_writes() {
+            return AwaitedStoreWrite::ForPendingWrites;
         }
         entry.latest = match merge.bytes {
             Some(bytes) if !suspect && received.equals_incoming => {
@@ -772,6 +775,6 @@ impl Replica {
             }
             Some(_) | None => encode_record(&location.key, received.version_set, suspect),
         };
-        JobWait::ForNextWrite
+        AwaitedStoreWrite::ForNextWrite
     }
 }

@@ -5,14 +5,14 @@
 //! Strongly consistent buckets use Paxos instead, in `strong`.
 
 pub(crate) mod admin;
+pub(crate) mod change_feed;
 pub(crate) mod dispatch;
-pub(crate) mod feed;
 pub(crate) mod get;
 pub(crate) mod indexes;
 mod latency_probe;
 pub(crate) mod peer_requests;
 pub(crate) mod put;
-pub(crate) mod range;
+pub(crate) mod range_read;
 pub(crate) mod strong;
 #[cfg(test)]
 mod tests;
@@ -22,8 +22,10 @@ pub(crate) mod write_batch;
 use std::fmt::Write as _;
 
 use bytes::Bytes;
-pub use quorate_wire::name::KEY_BYTES_MAX;
-use quorate_wire::{QuarantineRow, Version, frame::RESPONSE_BYTES_MAX, version::POINTER_BYTES_MAX};
+pub use quorate_wire::record_name::KEY_BYTES_MAX;
+use quorate_wire::{
+    QuarantineRow, Version, frame::RESPONSE_BYTES_MAX, value_version::POINTER_BYTES_MAX,
+};
 
 use crate::model::versions::{Dot, Sibling, VersionSet};
 
@@ -31,7 +33,7 @@ use crate::model::versions::{Dot, Sibling, VersionSet};
 pub const KEYS_PAGE_MAX: u32 = 1_000;
 
 /// Converts a sibling of `state` to the version that clients see, with the conflicts of its value.
-pub(crate) fn to_full_version(
+pub(crate) fn to_version_with_conflicts(
     state: &VersionSet,
     dot: Dot,
     sibling: &Sibling,
@@ -39,36 +41,36 @@ pub(crate) fn to_full_version(
 ) -> Version {
     let mut version = to_client_version(dot, sibling, with_value);
     if version.value.is_some() {
-        list_conflicts(state, &mut version, POINTER_BYTES_MAX);
+        add_document_conflicts(state, &mut version, POINTER_BYTES_MAX);
     }
     version
 }
 
 /// Fills in the versions of a record for `salvage`, as they are at the Unix time `now_ms`.
-pub fn describe_versions(row: &mut QuarantineRow, state: &VersionSet, now_ms: u64) {
+pub fn fill_salvage_versions(row: &mut QuarantineRow, state: &VersionSet, now_ms: u64) {
     for (dot, sibling) in state.visible_at(now_ms).siblings() {
         // An expired value does not count as live.
         let live = sibling.expires_at_ms.is_none_or(|at| now_ms < at);
         let ttl = sibling.expires_at_ms.map(|at| at.saturating_sub(now_ms));
         row.versions
-            .push(to_full_version(state, dot, sibling, live));
+            .push(to_version_with_conflicts(state, dot, sibling, live));
         row.ttls_ms.push(ttl);
     }
     add_omitted_conflicts(state, &mut row.versions);
     row.corrupt = false;
 }
 
-/// Adds the document conflicts that [`to_full_version`] has omitted, as far as they fit in a response frame.
+/// Adds the document conflicts that [`to_version_with_conflicts`] has omitted, as far as they fit in a response frame.
 pub(crate) fn add_omitted_conflicts(state: &VersionSet, versions: &mut [Version]) {
     for version in versions
         .iter_mut()
         .filter(|version| version.omitted_conflicts > 0)
     {
-        list_conflicts(state, version, RESPONSE_BYTES_MAX / 4 * 3);
+        add_document_conflicts(state, version, RESPONSE_BYTES_MAX / 4 * 3);
     }
 }
 
-fn list_conflicts(state: &VersionSet, version: &mut Version, pointer_bytes_max: usize) {
+fn add_document_conflicts(state: &VersionSet, version: &mut Version, pointer_bytes_max: usize) {
     let conflicts = state.rules().conflicts(pointer_bytes_max);
     version.conflicts = conflicts.by_pointer;
     version.omitted_conflicts = conflicts.omitted_fields;

@@ -4,28 +4,28 @@
 
 use bytes::Bytes;
 
-pub mod chunks;
+pub mod change_log;
+pub mod cluster_state;
 mod command;
-pub mod due_work;
-pub mod feed;
+pub mod data_dir_identity;
+pub mod expiry_gc_schedule;
 pub mod format;
-pub mod gap;
 pub mod gc_epochs;
-pub mod identity;
-pub mod index;
 pub mod json_pointer;
+pub mod lost_range;
 pub(crate) mod merkle_format;
 pub mod merkle_trie;
-pub(crate) mod metadata;
-pub mod quarantine;
-pub mod ring;
+pub(crate) mod metadata_framing;
+pub mod record_chunks;
 pub mod scan;
+pub mod secondary_index;
+pub mod stale_record_quarantine;
 pub(crate) mod transfer_checkpoint;
 
 pub use crate::model::key::{BucketId, RecordKey};
 pub use command::{
-    Command, Completion, DATA_LOSS_KEY, IoId, KEY_BYTES_MAX, MERKLE_SEAL_KEY, Table, Unreadable,
-    Write,
+    Command, Completion, DATA_LOSS_MARKER_KEY, IoId, KEY_BYTES_MAX, MERKLE_VALID_MARKER_KEY, Table,
+    Unreadable, Write,
 };
 pub use scan::ScanBounds;
 

@@ -7,23 +7,23 @@
 //! - A command that needs the connection or the cluster gets a row, and a variant of [`ServerCommand`] or
 //!   [`KeyspaceCommand`]. The compiler then reports the missing match arm in the server.
 
-mod blocking;
-mod handler;
+mod blocking_pop;
+mod handler_kinds;
 mod key_command;
-mod multi_key;
+mod multi_key_replies;
 mod spec;
 mod table;
 
 pub use self::{
-    blocking::BlockingPop,
-    handler::{
+    blocking_pop::BlockingPop,
+    handler_kinds::{
         ArgSplit, Handler, ItemCommand, KeyspaceCommand, RangeCommand, ScriptSource, ServerCommand,
-        SortedSupport, SubscriptionChange, Topic,
+        SortedBucketSupport, SubscriptionChange, SubscriptionKind,
     },
     key_command::KeyCommand,
-    multi_key::{ReplyJoin, SetOperation, join},
+    multi_key_replies::{ReplyCombiner, SetOperation, combine_replies},
     spec::{AccessScope, CommandSpec, Flag, KeyPositions},
-    table::{COMMANDS, DEL, SMEMBERS, TYPE, find, lookup},
+    table::{COMMANDS, DEL, SMEMBERS, TYPE, lookup, lookup_and_check_arity},
 };
 pub(crate) use self::{
     key_command::{CausalPut, KeyEffect},

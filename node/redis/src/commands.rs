@@ -5,7 +5,7 @@
     reason = "all commands have the same signature"
 )]
 
-mod collection;
+mod collection_access;
 pub(crate) mod hashes;
 pub(crate) mod keys;
 pub(crate) mod lists;
@@ -34,7 +34,7 @@ pub trait Deadline: Debug + Send + Sync {
     fn has_passed(&self) -> bool;
 
     /// True if work that misses this deadline fails, instead of being retried with a longer one.
-    fn is_final(&self) -> bool {
+    fn is_hard_deadline(&self) -> bool {
         false
     }
 }
@@ -55,7 +55,7 @@ pub struct Env {
 
 /// Returns the error for a command that needs the cluster time before the node has synchronized its clock.
 #[must_use]
-pub fn clock_unsynced() -> Reply {
+pub fn clock_unsynced_error() -> Reply {
     let message = "TRYAGAIN this node has not synchronized its clock with a majority of the nodes since it \
          started";
     Reply::Error(message.to_owned())
@@ -80,7 +80,7 @@ impl Env {
 
     /// Returns the cluster time, or an error reply if the node's clock is not synchronized yet.
     pub(crate) fn now_ms(&self) -> Result<u64, Reply> {
-        self.time_ms.ok_or_else(clock_unsynced)
+        self.time_ms.ok_or_else(clock_unsynced_error)
     }
 
     /// Returns a random index below `len`, which must not be zero.
@@ -116,7 +116,7 @@ pub(crate) fn index_range(start: i64, end: i64, len: usize) -> std::ops::Range<u
 }
 
 pub(crate) fn integer_at(args: &[Bytes], at: usize) -> Result<i64, Reply> {
-    integer(&args[at])
+    integer_arg(&args[at])
 }
 
 pub(crate) fn is_keyword(argument: &[u8], word: &str) -> bool {
@@ -134,7 +134,7 @@ pub(crate) fn optional_count(args: &[Bytes]) -> Result<Option<usize>, Reply> {
 }
 
 /// Parses an integer argument, or returns Redis's error reply.
-pub(crate) fn integer(text: &Bytes) -> Result<i64, Reply> {
+pub(crate) fn integer_arg(text: &Bytes) -> Result<i64, Reply> {
     parse_integer(text).ok_or_else(|| Reply::error("value is not an integer or out of range"))
 }
 
@@ -183,7 +183,7 @@ pub(crate) fn add_decimals(
 }
 
 /// The maximum number of random elements in one reply, if repetitions are allowed.
-const SAMPLES_MAX: usize = 100_000;
+const RANDOM_ELEMENTS_MAX: usize = 100_000;
 
 pub(crate) fn wrong_type() -> Reply {
     let message = "WRONGTYPE Operation against a key holding the wrong kind of value";
@@ -192,7 +192,7 @@ pub(crate) fn wrong_type() -> Reply {
 
 /// Picks random elements as `HRANDFIELD`, `SRANDMEMBER` and `ZRANDMEMBER` do: up to `count` distinct ones, or
 /// exactly `-count` with repetitions if `count` is negative.
-pub(crate) fn sample<T: Clone>(
+pub(crate) fn pick_random_elements<T: Clone>(
     mut items: Vec<T>,
     count: i64,
     env: &mut Env,
@@ -210,7 +210,7 @@ pub(crate) fn sample<T: Clone>(
         items.truncate(size);
         return Ok(items);
     }
-    if size > SAMPLES_MAX {
+    if size > RANDOM_ELEMENTS_MAX {
         return Err(Reply::error("value is out of range"));
     }
     Ok((0..size)
@@ -251,7 +251,7 @@ impl ScanOptions {
             if is_keyword(option, "match") {
                 pattern = Some(options.next().ok_or_else(syntax_error)?);
             } else if is_keyword(option, "count") {
-                parsed.count = integer(options.next().ok_or_else(syntax_error)?)?;
+                parsed.count = integer_arg(options.next().ok_or_else(syntax_error)?)?;
                 if parsed.count < 1 {
                     return Err(syntax_error());
                 }
@@ -284,5 +284,8 @@ pub(crate) fn scan_reply(
             found.extend(value.filter(|_| !options.names_only));
         }
     }
-    Ok(Reply::Array(vec![Reply::text("0"), Reply::Array(found)]))
+    Ok(Reply::Array(vec![
+        Reply::bulk_text("0"),
+        Reply::Array(found),
+    ]))
 }

@@ -9,19 +9,19 @@ use crate::resp::Reply;
 
 /// The maximum length of a pattern, in bytes.
 pub const PATTERN_BYTES_MAX: usize = 1 << 10;
-/// The number of automaton states in a [`StateBlock`], one per bit.
-const BLOCK_STATES: usize = u64::BITS as usize;
+/// The number of automaton states in a [`AutomatonBlock`], one per bit.
+const STATES_PER_BLOCK: usize = u64::BITS as usize;
 
 /// A compiled pattern. It takes 2 KiB for every 64 elements. An element matches one byte of the text.
 #[derive(Clone, Debug)]
 pub struct Glob {
-    blocks: Vec<StateBlock>,
+    blocks: Vec<AutomatonBlock>,
     elements: usize,
 }
 
 /// The transitions of 64 automaton states. In state N, the first N pattern elements have matched.
 #[derive(Clone, Debug)]
-struct StateBlock {
+struct AutomatonBlock {
     /// For each input byte, the states whose next pattern element contains that byte.
     byte_masks: [u64; 256],
     /// The states whose next pattern element is negated: `[^...]`, or `?` as a negated empty set.
@@ -30,14 +30,14 @@ struct StateBlock {
     star_mask: u64,
 }
 
-impl StateBlock {
-    const EMPTY: Self = Self {
+impl AutomatonBlock {
+    const EMPTY_BLOCK: Self = Self {
         byte_masks: [0; 256],
         negation_mask: 0,
         star_mask: 0,
     };
 
-    fn add_bytes(&mut self, state: u64, bytes: RangeInclusive<u8>) {
+    fn accept_byte_range(&mut self, state: u64, bytes: RangeInclusive<u8>) {
         for byte in bytes {
             self.byte_masks[usize::from(byte)] |= state;
         }
@@ -56,7 +56,7 @@ impl StateBlock {
                 [first, b'-', last, rest @ ..] if *first != b'\\' => (first, last, rest),
                 [b'\\', single, rest @ ..] | [single, rest @ ..] => (single, single, rest),
             };
-            self.add_bytes(state, *first.min(last)..=*first.max(last));
+            self.accept_byte_range(state, *first.min(last)..=*first.max(last));
             pattern = rest;
         }
     }
@@ -74,11 +74,11 @@ impl Glob {
                 "a pattern must be at most {PATTERN_BYTES_MAX} bytes"
             )));
         }
-        let mut blocks = vec![StateBlock::EMPTY; pattern.len() / BLOCK_STATES + 1];
+        let mut blocks = vec![AutomatonBlock::EMPTY_BLOCK; pattern.len() / STATES_PER_BLOCK + 1];
         let mut elements = 0;
         loop {
-            let block = &mut blocks[elements / BLOCK_STATES];
-            let state = 1 << (elements % BLOCK_STATES);
+            let block = &mut blocks[elements / STATES_PER_BLOCK];
+            let state = 1 << (elements % STATES_PER_BLOCK);
             pattern = match pattern {
                 [] => break,
                 [b'*', rest @ ..] => {
@@ -92,13 +92,13 @@ impl Glob {
                 }
                 [b'[', rest @ ..] => block.parse_class(state, rest),
                 [b'\\', byte, rest @ ..] | [byte, rest @ ..] => {
-                    block.add_bytes(state, *byte..=*byte);
+                    block.accept_byte_range(state, *byte..=*byte);
                     rest
                 }
             };
             elements += 1;
         }
-        blocks.truncate(elements / BLOCK_STATES + 1);
+        blocks.truncate(elements / STATES_PER_BLOCK + 1);
         Ok(Self { blocks, elements })
     }
 
@@ -108,7 +108,7 @@ impl Glob {
         if text.len() < self.elements {
             return false;
         }
-        let mut active = [0_u64; PATTERN_BYTES_MAX / BLOCK_STATES + 1];
+        let mut active = [0_u64; PATTERN_BYTES_MAX / STATES_PER_BLOCK + 1];
         active[0] = 1;
         for byte in text {
             let mut carry = 0;
@@ -117,14 +117,14 @@ impl Glob {
                 let advancing =
                     *states & (block.byte_masks[usize::from(*byte)] ^ block.negation_mask);
                 *states = (*states & block.star_mask) | (advancing << 1) | carry;
-                carry = advancing >> (BLOCK_STATES - 1);
+                carry = advancing >> (STATES_PER_BLOCK - 1);
                 any |= *states;
             }
             if any == 0 {
                 return false;
             }
         }
-        (active[self.elements / BLOCK_STATES] >> (self.elements % BLOCK_STATES)) & 1 == 1
+        (active[self.elements / STATES_PER_BLOCK] >> (self.elements % STATES_PER_BLOCK)) & 1 == 1
     }
 }
 

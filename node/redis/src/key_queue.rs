@@ -25,7 +25,7 @@ use quorate_wire::{
 use crate::{
     command::{CausalPut, KeyCommand, KeyEffect},
     commands::Env,
-    document,
+    document_as_hash,
     resp::{ARGUMENT_BYTES_MAX, Reply},
     value::{KeyState, Value},
 };
@@ -33,7 +33,7 @@ use crate::{
 /// The maximum number of submissions (commands or transactions) that share one write of the key.
 const BATCH_JOBS_MAX: usize = 256;
 /// The maximum number of retries of a conditional write that fails because another node wrote the key first.
-const CONFLICTS_MAX: u32 = 200;
+const CONFLICT_RETRIES_MAX: u32 = 200;
 /// The longest time for such retries, in milliseconds.
 const RETRY_MS_MAX: u64 = 5_000;
 /// The most work (commands times bytes of value) that `advance` may do on a thread that serves
@@ -43,7 +43,7 @@ const INLINE_WORK_MAX: usize = 256 << 10;
 /// size, and the remaining commands go into the next batch.
 pub const REPLIES_BYTES_MAX: usize = 16 << 20;
 /// An upper bound on the bytes that a command adds to a value beyond its arguments, such as a sum's digits.
-const GROWTH_BYTES_MAX: usize = 512;
+const VALUE_GROWTH_BYTES_MAX: usize = 512;
 /// The timeout of each read or write that a key's queue sends to the Quorate node, in milliseconds.
 pub const TIMEOUT_MS: u32 = 5_000;
 
@@ -83,7 +83,7 @@ pub struct QueueProgress<W> {
 
 /// The state, version and context of a key before a batch of commands is applied.
 #[derive(Debug, Default)]
-struct BaseState {
+struct StateBeforeBatch {
     entry: KeyState,
     version: Option<u64>,
     context: Option<Bytes>,
@@ -113,7 +113,7 @@ pub struct KeyQueue<W> {
     waiting: VecDeque<Submission<W>>,
     phase: QueuePhase<W>,
     /// The key's state after this queue's last write, which saves the next read.
-    cached: Option<BaseState>,
+    cached: Option<StateBeforeBatch>,
     conflicts: u32,
     /// The cluster time of the current batch's first write conflict.
     first_conflict_ms: Option<u64>,
@@ -151,14 +151,14 @@ impl<W> KeyQueue<W> {
     /// Sets the callback that reserves memory, in bytes, for a recipient's replies. It is called after each
     /// run of a script or transaction, and returning false defers that submission.
     #[must_use]
-    pub fn with_reserve(self, reserve: fn(&mut W, usize) -> bool) -> Self {
+    pub fn with_memory_reserver(self, reserve: fn(&mut W, usize) -> bool) -> Self {
         Self { reserve, ..self }
     }
 
     /// Returns the recipient and the reason, if the last [`advance`](Self::advance) deferred a submission.
     /// The pending request is then a read for that submission alone, so an error response fails only that
     /// submission.
-    pub fn deferred(&mut self) -> Option<(&mut W, DeferReason)> {
+    pub fn deferred_submission(&mut self) -> Option<(&mut W, DeferReason)> {
         let (Some(reason), QueuePhase::Reading(jobs)) = (self.defer_reason.take(), &mut self.phase)
         else {
             return None;
@@ -190,7 +190,7 @@ impl<W> KeyQueue<W> {
     /// Returns true if [`advance`](Self::advance) with this response is cheap enough to run on a
     /// thread that serves requests.
     #[must_use]
-    pub fn is_cheap(&self, response: Option<&Response>) -> bool {
+    pub fn can_advance_inline(&self, response: Option<&Response>) -> bool {
         let mut bytes = self.value_bytes;
         let mut active = &[][..];
         match (&self.phase, response) {
@@ -234,22 +234,22 @@ impl<W> KeyQueue<W> {
 
     /// Returns the number of consecutive write conflicts of the current batch.
     #[must_use]
-    pub const fn conflicts(&self) -> u32 {
+    pub const fn conflict_count(&self) -> u32 {
         self.conflicts
     }
 
     /// Discards an unsent write, for use when the key has probably changed since it was read. Returns the
     /// read to send instead, or `None` if the last request did not write a value.
-    pub fn read_again(&mut self) -> Option<Request> {
+    pub fn discard_write_and_reread(&mut self) -> Option<Request> {
         let QueuePhase::Writing(jobs, ..) = &mut self.phase else {
             return None;
         };
         let jobs = std::mem::take(jobs);
-        Some(self.read(jobs))
+        Some(self.start_read(jobs))
     }
 
     /// Counts a write conflict. Returns the read that begins the next attempt, or fails the commands after
-    /// [`CONFLICTS_MAX`] conflicts or [`RETRY_MS_MAX`].
+    /// [`CONFLICT_RETRIES_MAX`] conflicts or [`RETRY_MS_MAX`].
     fn retry_after_conflict(
         &mut self,
         jobs: Vec<Submission<W>>,
@@ -260,11 +260,11 @@ impl<W> KeyQueue<W> {
         self.first_conflict_ms = self.first_conflict_ms.or(env.time_ms);
         let times = self.first_conflict_ms.zip(env.time_ms);
         let is_late = times.is_some_and(|(first, now)| now > first + RETRY_MS_MAX);
-        if self.conflicts <= CONFLICTS_MAX && !is_late {
-            return Some(self.read(jobs));
+        if self.conflicts <= CONFLICT_RETRIES_MAX && !is_late {
+            return Some(self.start_read(jobs));
         }
         let message = "TRYAGAIN other writers kept changing the key; nothing was applied";
-        fail(jobs, &Reply::Error(message.to_owned()), done);
+        fail_submissions(jobs, &Reply::Error(message.to_owned()), done);
         None
     }
 
@@ -280,7 +280,7 @@ impl<W> KeyQueue<W> {
         if self.mode == Mode::Document {
             // Batch only `HSET`s and reads: a patch cannot delete or renew, and `HDEL` needs more replicas.
             let shares = |job: &&Submission<W>| {
-                sets_fields(job) || !job.steps.iter().any(|step| step.writes)
+                only_sets_hash_fields(job) || !job.steps.iter().any(|step| step.writes)
             };
             return jobs.iter().take_while(shares).count().max(1);
         }
@@ -317,21 +317,21 @@ impl<W> KeyQueue<W> {
         }
         let watched = jobs.iter().any(|job| job.watched_version.is_some());
         if let Some(base) = self.cached.take() {
-            return self.apply(jobs, base, env, false, done);
+            return self.apply_batch(jobs, base, env, false, done);
         }
         if matches!(self.mode, Mode::Strong | Mode::Counter) && !watched {
             if let Some(amounts) = increment_amounts(&jobs) {
-                return Some(self.increment(jobs, amounts));
+                return Some(self.start_increment(jobs, amounts));
             }
             let first = jobs.first().and_then(|job| job.steps.first());
             if first.is_some_and(|step| step.effect == KeyEffect::Replaces) {
-                return self.apply(jobs, BaseState::default(), env, false, done);
+                return self.apply_batch(jobs, StateBeforeBatch::default(), env, false, done);
             }
         }
-        Some(self.read(jobs))
+        Some(self.start_read(jobs))
     }
 
-    fn read(&mut self, jobs: Vec<Submission<W>>) -> Request {
+    fn start_read(&mut self, jobs: Vec<Submission<W>>) -> Request {
         self.phase = QueuePhase::Reading(jobs);
         Request::Get(GetRequest {
             bucket: self.bucket.clone(),
@@ -353,7 +353,7 @@ impl<W> KeyQueue<W> {
         }
     }
 
-    fn increment(&mut self, jobs: Vec<Submission<W>>, amounts: Vec<i64>) -> Request {
+    fn start_increment(&mut self, jobs: Vec<Submission<W>>, amounts: Vec<i64>) -> Request {
         let sum: i64 = amounts.iter().sum();
         self.phase = QueuePhase::Incrementing(jobs, amounts);
         Request::Put(WriteRequest {
@@ -366,10 +366,10 @@ impl<W> KeyQueue<W> {
     /// Applies the queued commands to the key state `base`, and returns the request that writes the
     /// result. If they change nothing and `base` is only cached, returns a read instead, because the
     /// cache may be stale.
-    fn apply(
+    fn apply_batch(
         &mut self,
         mut jobs: Vec<Submission<W>>,
-        base: BaseState,
+        base: StateBeforeBatch,
         env: &mut Env,
         was_read: bool,
         done: &mut Vec<(W, Replies)>,
@@ -391,7 +391,7 @@ impl<W> KeyQueue<W> {
             // End the batch if the next command would see a state that sequential execution cannot produce:
             // an oversized value that the node will reject, or a key left unread by a failed `SET`.
             let is_invalid = if entry.changed {
-                !fits(&entry, &mut size_bound, env.value_bytes_max)
+                !value_fits_limit(&entry, &mut size_bound, env.value_bytes_max)
             } else {
                 is_unknown && !results.is_empty()
             };
@@ -400,7 +400,7 @@ impl<W> KeyQueue<W> {
             }
             if let Some(error) = &base.value_error
                 && !entry.changed
-                && needs_value(job, self.mode)
+                && needs_unambiguous_value(job, self.mode)
             {
                 results.push(Err(error.clone()));
                 continue;
@@ -408,7 +408,7 @@ impl<W> KeyQueue<W> {
             size_bound += job
                 .steps
                 .iter()
-                .map(|step| step.cost_bytes + GROWTH_BYTES_MAX)
+                .map(|step| step.cost_bytes + VALUE_GROWTH_BYTES_MAX)
                 .sum::<usize>();
             let is_same = |watched| base.version == Some(watched) && !entry.changed;
             if job.watched_version.is_some_and(|watched| !is_same(watched)) {
@@ -442,11 +442,11 @@ impl<W> KeyQueue<W> {
         }
         if is_deferred {
             // Read the key again when the submission resumes, because the delay may be long.
-            return Some(self.read(jobs));
+            return Some(self.start_read(jobs));
         }
         if !entry.changed {
             if !was_read {
-                return Some(self.read(jobs));
+                return Some(self.start_read(jobs));
             }
             self.phase = QueuePhase::Idle;
             done.extend(jobs.into_iter().map(|job| job.waiter).zip(results));
@@ -454,7 +454,7 @@ impl<W> KeyQueue<W> {
         }
         let write = WriteRequest {
             if_version: base.version,
-            ..self.write_of(&jobs, &entry, base.context, env)
+            ..self.build_write_request(&jobs, &entry, base.context, env)
         };
         let is_delete = entry.value.is_none();
         self.phase = QueuePhase::Writing(jobs, results, entry);
@@ -466,7 +466,7 @@ impl<W> KeyQueue<W> {
     }
 
     /// Builds the write that stores `entry`, the batch's result. `context` comes from the preceding read.
-    fn write_of(
+    fn build_write_request(
         &mut self,
         jobs: &[Submission<W>],
         entry: &KeyState,
@@ -481,13 +481,15 @@ impl<W> KeyQueue<W> {
         let is_delete = entry.value.is_none();
         let can_renew = matches!(self.mode, Mode::Siblings | Mode::Document);
         // Send expiry changes as renewals, because rewriting the value would undo a concurrent delete.
-        if can_renew && !is_delete && jobs.iter().all(only_renews) {
+        if can_renew && !is_delete && jobs.iter().all(only_changes_expiry) {
             write.update = UpdateKind::Renew;
             write.value = Some(Bytes::new());
             write.ttl_ms = write.expires_at_ms.is_none().then_some(0);
         } else if self.mode == Mode::Document && !is_delete {
             write.update = UpdateKind::Patch;
-            write.value = Some(document::patch(jobs.iter().flat_map(|job| &job.steps)));
+            write.value = Some(document_as_hash::build_merge_patch(
+                jobs.iter().flat_map(|job| &job.steps),
+            ));
             // Omit the context, so that the node reads a newer one, which causes fewer conflicts.
             write.context = None;
             // A patch preserves the expiry, so set it only to override the bucket's default TTL.
@@ -508,16 +510,16 @@ impl<W> KeyQueue<W> {
         let phase = std::mem::replace(&mut self.phase, QueuePhase::Idle);
         match (phase, response) {
             (QueuePhase::Reading(jobs), Response::Got(reply)) => {
-                let base = self.base_state(reply);
-                return self.apply(jobs, base, env, true, done);
+                let base = self.key_state_from_read(reply);
+                return self.apply_batch(jobs, base, env, true, done);
             }
             // `HSET` needs the document only to count new fields, so it proceeds even if the read failed.
             (QueuePhase::Reading(jobs), Response::Error(error))
                 if self.mode == Mode::Document && error.code == ErrorCode::Unavailable =>
             {
-                let (patches, others) = jobs.into_iter().partition(sets_fields);
-                fail(others, &error_reply(&error), done);
-                return self.apply(patches, BaseState::default(), env, true, done);
+                let (patches, others) = jobs.into_iter().partition(only_sets_hash_fields);
+                fail_submissions(others, &error_reply(&error), done);
+                return self.apply_batch(patches, StateBeforeBatch::default(), env, true, done);
             }
             (QueuePhase::Writing(jobs, results, entry), Response::Written(reply)) => {
                 self.cached = (self.mode == Mode::Strong).then(|| state_after_write(entry, &reply));
@@ -534,12 +536,12 @@ impl<W> KeyQueue<W> {
                 }
             }
             (QueuePhase::CausalPutting(jobs), Response::Written(_)) => {
-                succeed(jobs, &Reply::flag(true), done);
+                reply_to_all(jobs, &Reply::from_bool(true), done);
             }
             (QueuePhase::CausalPutting(jobs), Response::Error(error))
                 if error.code == ErrorCode::Conflict =>
             {
-                succeed(jobs, &Reply::flag(false), done);
+                reply_to_all(jobs, &Reply::from_bool(false), done);
             }
             // A concurrent write came first, or the value is not a number. Nothing was applied, so read
             // and retry.
@@ -563,7 +565,7 @@ impl<W> KeyQueue<W> {
                 | QueuePhase::CausalPutting(jobs)
                 | QueuePhase::Incrementing(jobs, _),
                 Response::Error(error),
-            ) => fail(jobs, &error_reply(&error), done),
+            ) => fail_submissions(jobs, &error_reply(&error), done),
             (
                 QueuePhase::Reading(jobs)
                 | QueuePhase::Writing(jobs, ..)
@@ -571,7 +573,7 @@ impl<W> KeyQueue<W> {
                 | QueuePhase::Incrementing(jobs, _),
                 _,
             ) => {
-                fail(
+                fail_submissions(
                     jobs,
                     &Reply::error("unexpected response from the node"),
                     done,
@@ -583,14 +585,14 @@ impl<W> KeyQueue<W> {
     }
 
     /// Converts a read into the key's state.
-    fn base_state(&mut self, reply: GetReply) -> BaseState {
+    fn key_state_from_read(&mut self, reply: GetReply) -> StateBeforeBatch {
         let mut value_error = siblings_error(&self.name.sort, &reply.siblings);
         let mut entry = KeyState::default();
         if let Some(first) = reply.siblings.into_iter().next() {
             self.value_bytes = first.value.as_ref().map_or(0, Bytes::len);
             entry.expires_at_ms = first.expires_at_ms;
             let decode = if self.mode == Mode::Document {
-                document::decode
+                document_as_hash::decode
             } else {
                 Value::decode
             };
@@ -602,7 +604,7 @@ impl<W> KeyQueue<W> {
                 })
             });
         }
-        BaseState {
+        StateBeforeBatch {
             entry,
             version: reply.version,
             context: reply.context.filter(|_| self.mode != Mode::Strong),
@@ -662,26 +664,26 @@ pub fn run_atomically(
     undone
 }
 
-fn sets_fields<W>(job: &Submission<W>) -> bool {
+fn only_sets_hash_fields<W>(job: &Submission<W>) -> bool {
     matches!(&job.steps[..], [step] if step.effect == KeyEffect::SetsFields)
 }
 
 /// Returns true if the submission changes nothing except the key's expiry time.
-fn only_renews<W>(job: &Submission<W>) -> bool {
+fn only_changes_expiry<W>(job: &Submission<W>) -> bool {
     job.steps
         .iter()
-        .all(|step| !step.writes || step.effect == KeyEffect::Renews)
+        .all(|step| !step.writes || step.effect == KeyEffect::ChangesExpiry)
 }
 
 /// Returns true if the submission's first command must be rejected if the key has siblings or is corrupt.
-fn needs_value<W>(job: &Submission<W>, mode: Mode) -> bool {
+fn needs_unambiguous_value<W>(job: &Submission<W>, mode: Mode) -> bool {
     job.steps.first().is_none_or(|step| match step.effect {
         KeyEffect::Deletes | KeyEffect::NeedsPresence => false,
         // In a strong bucket an unbatched overwrite skips the read, so it must succeed in a batch too.
         KeyEffect::Replaces => mode != Mode::Strong,
         KeyEffect::NeedsValue
         | KeyEffect::Adds(_)
-        | KeyEffect::Renews
+        | KeyEffect::ChangesExpiry
         | KeyEffect::SetsFields
         | KeyEffect::RemovesFields => true,
     })
@@ -689,7 +691,7 @@ fn needs_value<W>(job: &Submission<W>, mode: Mode) -> bool {
 
 /// Returns true if the encoded value has at most `max` bytes. Encoding is expensive, so it happens only if
 /// the upper bound `size_bound` exceeds `max`. The bound is then set to the exact size.
-fn fits(entry: &KeyState, size_bound: &mut usize, max: usize) -> bool {
+fn value_fits_limit(entry: &KeyState, size_bound: &mut usize, max: usize) -> bool {
     if *size_bound > max {
         *size_bound = entry.value.as_ref().map_or(0, |value| value.encode().len());
     }
@@ -725,11 +727,11 @@ pub fn key_siblings_error(count: usize) -> Reply {
 }
 
 /// Returns the key's state, version and context after a successful write.
-fn state_after_write(entry: KeyState, reply: &WriteReply) -> BaseState {
-    BaseState {
+fn state_after_write(entry: KeyState, reply: &WriteReply) -> StateBeforeBatch {
+    StateBeforeBatch {
         entry,
         version: reply.version,
-        ..BaseState::default()
+        ..StateBeforeBatch::default()
     }
 }
 
@@ -751,7 +753,7 @@ fn causal_put<W>(job: &Submission<W>) -> Option<&CausalPut> {
     job.steps.first()?.as_causal_put()
 }
 
-fn succeed<W>(jobs: Vec<Submission<W>>, reply: &Reply, done: &mut Vec<(W, Replies)>) {
+fn reply_to_all<W>(jobs: Vec<Submission<W>>, reply: &Reply, done: &mut Vec<(W, Replies)>) {
     for job in jobs {
         done.push((job.waiter, Ok(Some(vec![reply.clone()]))));
     }
@@ -759,7 +761,7 @@ fn succeed<W>(jobs: Vec<Submission<W>>, reply: &Reply, done: &mut Vec<(W, Replie
 
 /// Fails these commands and transactions with `error`. Those that only read never get the error
 /// `UNKNOWN` (outcome unknown), because they have changed nothing.
-fn fail<W>(jobs: Vec<Submission<W>>, error: &Reply, done: &mut Vec<(W, Replies)>) {
+fn fail_submissions<W>(jobs: Vec<Submission<W>>, error: &Reply, done: &mut Vec<(W, Replies)>) {
     for job in jobs {
         let writes = job.steps.iter().any(|step| step.writes);
         let error = if !writes && error.is_unknown_outcome() {

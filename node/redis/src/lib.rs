@@ -7,7 +7,7 @@
 //! at a blocking pop goes through the same queue.
 //!
 //! In a sorted bucket, each hash field and set member is a separate item with its own queue, and
-//! [`plan`] splits a command into steps on those items. In a document bucket, each document appears as
+//! [`command_plan`] splits a command into steps on those items. In a document bucket, each document appears as
 //! a hash. [`rdb`] reads Redis and Valkey snapshots for `quorate import`.
 //!
 //! This crate does no IO and reads no clock; `quorate-server` handles the connections.
@@ -28,14 +28,14 @@
 //! ```
 
 pub mod command;
+pub mod command_plan;
 mod commands;
-mod document;
+mod document_as_hash;
 pub mod glob;
 pub mod key_queue;
-pub mod plan;
 pub mod rdb;
 pub mod resp;
 pub mod script;
 pub mod value;
 
-pub use self::commands::{Deadline, Env, ScanOptions, clock_unsynced};
+pub use self::commands::{Deadline, Env, ScanOptions, clock_unsynced_error};

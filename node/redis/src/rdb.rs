@@ -6,16 +6,16 @@
 //!
 //! The checksum comes last, so a caller that must not act on a corrupt snapshot has to read it twice.
 
-mod convert;
-mod input;
-mod packed;
+mod packed_encodings;
+mod primitives;
 mod reader;
 #[cfg(test)]
 mod tests;
+mod to_records;
 mod values;
 
 pub use self::{
-    convert::{ImportTarget, SkipReason, SnapshotRecord},
-    input::{RdbError, SnapshotError},
+    primitives::{RdbError, SnapshotError},
     reader::{SnapshotEntry, SnapshotKey, SnapshotReader, is_snapshot},
+    to_records::{ImportTarget, SkipReason, SnapshotRecord},
 };

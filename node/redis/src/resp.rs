@@ -29,7 +29,7 @@ pub type Argv = Vec<Bytes>;
 
 /// Returns the bytes of memory that a command's name and arguments occupy.
 #[must_use]
-pub fn argv_bytes(argv: &[Bytes]) -> usize {
+pub fn argv_memory_bytes(argv: &[Bytes]) -> usize {
     argv.iter()
         .map(|word| size_of::<Bytes>() + word.len())
         .sum()
@@ -98,7 +98,7 @@ impl Parser {
             }
             let length = match self.bulk_length {
                 Some(length) => length,
-                None => match line(&mut self.buffer, "too big bulk count string")? {
+                None => match take_line(&mut self.buffer, "too big bulk count string")? {
                     None => return Ok(None),
                     Some(line) => self.parse_bulk_length(&line)?,
                 },
@@ -115,7 +115,7 @@ impl Parser {
             self.bulk_length = None;
             if let Some((left, argv)) = &mut self.partial {
                 *left -= 1;
-                self.partial_bytes += argv_bytes(slice::from_ref(&word));
+                self.partial_bytes += argv_memory_bytes(slice::from_ref(&word));
                 argv.push(word);
             }
         }
@@ -126,10 +126,10 @@ impl Parser {
         match self.buffer.first() {
             None => Ok(None),
             Some(b'*') => {
-                let Some(line) = line(&mut self.buffer, "too big mbulk count string")? else {
+                let Some(line) = take_line(&mut self.buffer, "too big mbulk count string")? else {
                     return Ok(None);
                 };
-                let count = number(&line[1..]).filter(|count| *count <= ARGUMENTS_MAX);
+                let count = parse_number(&line[1..]).filter(|count| *count <= ARGUMENTS_MAX);
                 let count = count.ok_or("invalid multibulk length")?;
                 if !self.authenticated && count > UNAUTHENTICATED_ARGUMENTS_MAX {
                     return Err("unauthenticated multibulk length".to_owned());
@@ -140,7 +140,7 @@ impl Parser {
                 Ok(Some(Argv::new()))
             }
             Some(_) => {
-                let Some(line) = line(&mut self.buffer, "too big inline request")? else {
+                let Some(line) = take_line(&mut self.buffer, "too big inline request")? else {
                     return Ok(None);
                 };
                 let argv = split_inline(&line).ok_or("unbalanced quotes in request")?;
@@ -154,7 +154,7 @@ impl Parser {
             let found = line.first().copied().map_or(' ', char::from);
             return Err(format!("expected '$', got '{found}'"));
         };
-        let length = number(length).and_then(|length| usize::try_from(length).ok());
+        let length = parse_number(length).and_then(|length| usize::try_from(length).ok());
         let length = length.filter(|length| *length <= ARGUMENT_BYTES_MAX);
         let length = length.ok_or("invalid bulk length")?;
         if !self.authenticated && UNAUTHENTICATED_BYTES_MAX < self.partial_bytes + length {
@@ -165,7 +165,7 @@ impl Parser {
 }
 
 /// Takes one line from the buffer, without its line ending. `None` if the line is incomplete.
-fn line(buffer: &mut BytesMut, too_long: &str) -> Result<Option<Bytes>, String> {
+fn take_line(buffer: &mut BytesMut, too_long: &str) -> Result<Option<Bytes>, String> {
     let searched = &buffer[..buffer.len().min(LINE_MAX)];
     let Some(end) = searched.iter().position(|byte| *byte == b'\n') else {
         if buffer.len() >= LINE_MAX {
@@ -181,7 +181,7 @@ fn line(buffer: &mut BytesMut, too_long: &str) -> Result<Option<Bytes>, String> 
     Ok(Some(line))
 }
 
-fn number(text: &[u8]) -> Option<i64> {
+fn parse_number(text: &[u8]) -> Option<i64> {
     std::str::from_utf8(text).ok()?.parse().ok()
 }
 

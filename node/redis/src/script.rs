@@ -7,10 +7,10 @@
 //! meters resource use, `redis_call` executes the script's Redis commands, and `interrupt_checks` makes all
 //! code interruptible.
 
-mod convert;
 mod interrupt_checks;
 mod json;
 mod limits;
+mod lua_conversion;
 mod redis_call;
 mod sandbox;
 
@@ -19,7 +19,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 pub use self::limits::MEMORY_BYTES_MAX;
-use self::{limits::Meter, redis_call::KeyAccess, sandbox::ScriptOutcome};
+use self::{limits::Meter, redis_call::ScriptKeyState, sandbox::ScriptOutcome};
 use crate::{
     commands::{Deadline, Env},
     resp::Reply,
@@ -38,7 +38,7 @@ pub const RUN_STACK_BYTES: usize = 4 << 20;
 const STACK_PER_SOURCE_BYTE: usize = 2 << 10;
 
 /// Redis's shebang flags other than `no-writes`. They concern server states that Quorate does not have.
-const IGNORED_FLAGS: [&str; 4] = [
+const IGNORED_SHEBANG_FLAGS: [&str; 4] = [
     "allow-cross-slot-keys",
     "allow-oom",
     "allow-stale",
@@ -105,7 +105,7 @@ impl Script {
 
     /// Returns the bytes of memory that the script holds.
     #[must_use]
-    pub fn size(&self) -> usize {
+    pub fn memory_bytes(&self) -> usize {
         size_of::<Self>() + self.sha.len() + self.bytecode.len()
     }
 }
@@ -131,7 +131,7 @@ fn parse_shebang(source: &[u8]) -> Result<(Option<bool>, &[u8]), Reply> {
         for flag in flags.split_terminator(',') {
             if flag == "no-writes" {
                 writes = false;
-            } else if !IGNORED_FLAGS.contains(&flag) {
+            } else if !IGNORED_SHEBANG_FLAGS.contains(&flag) {
                 return Err(reject("Unexpected flag in script shebang", flag));
             }
         }
@@ -155,7 +155,7 @@ pub struct ScriptCall {
 impl ScriptCall {
     /// True if the call may change its key.
     #[must_use]
-    pub fn writes(&self) -> bool {
+    pub fn may_write(&self) -> bool {
         !self.read_only && self.script.writes != Some(false)
     }
 
@@ -184,7 +184,7 @@ impl ScriptCall {
         let mut own_env = Env::new(env.random());
         own_env.time_ms = env.time_ms;
         own_env.ttl_ms = env.ttl_ms;
-        let access = KeyAccess::new(self.keys.first(), entry, own_env, self.writes());
+        let access = ScriptKeyState::new(self.keys.first(), entry, own_env, self.may_write());
         let deadline = env.deadline.clone();
         let is_late = move || is_late() || deadline.as_deref().is_some_and(Deadline::has_passed);
         let meter = Meter::new(self.script.bytecode.len(), Box::new(is_late));

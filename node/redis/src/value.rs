@@ -103,7 +103,7 @@ pub struct KeyState {
 
 impl KeyState {
     /// Replaces the value, and keeps the expiry.
-    pub(crate) fn store(&mut self, value: Value) {
+    pub(crate) fn set_value(&mut self, value: Value) {
         self.changed = true;
         self.value = Some(value).filter(|value| !value.is_empty());
         if self.value.is_none() {
@@ -112,7 +112,7 @@ impl KeyState {
     }
 
     /// Sets the expiry of a key that exists. A time that has passed deletes the key.
-    pub(crate) fn expire(&mut self, at_ms: Option<u64>, now_ms: Option<u64>) {
+    pub(crate) fn set_expiry(&mut self, at_ms: Option<u64>, now_ms: Option<u64>) {
         self.changed |= self.expires_at_ms != at_ms;
         self.expires_at_ms = at_ms;
         if at_ms.zip(now_ms).is_some_and(|(at, now)| at <= now) {

@@ -1,14 +1,14 @@
 //! Authenticates the connections on all ports of this node, and limits their number.
 
-mod admission;
-mod connections;
-mod limits;
-pub mod token;
-pub(crate) mod transport;
+pub mod bearer_token;
+mod connection_admission;
+mod connection_limits;
+mod connection_registry;
+pub(crate) mod plaintext_policy;
 pub mod user;
 
 pub(crate) use self::{
-    admission::PortFull,
-    connections::{BusyGuard, ConnectionHandle, Connections},
-    limits::{ConnectionLimits, Port},
+    connection_admission::PortFull,
+    connection_limits::{ConnectionLimits, Port},
+    connection_registry::{BusyGuard, ConnectionHandle, Connections},
 };

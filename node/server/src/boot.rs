@@ -3,8 +3,8 @@
 mod bootstrap;
 mod dns_cache;
 mod membership_file;
-mod open;
-mod rejoin;
-mod reload;
+mod open_node;
+mod open_store;
+mod reload_credentials;
 pub(crate) mod run;
-mod store;
+mod split_brain_recovery;

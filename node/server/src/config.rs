@@ -23,14 +23,15 @@ use std::{
 
 use quorate_core::{cluster::buckets, model::versions::RECENT_WINDOW_MS};
 use quorate_ring::{
-    MAIN_SITE, Member, MemberError, NodeId, PARTITIONS_MAX, PARTITIONS_MIN, Partitions, Placement,
+    MAIN_SITE, Member, MemberError, NodeId, PARTITIONS_MAX, PARTITIONS_MIN, PartitionCount,
+    Placement,
 };
 use quorate_store::Durability;
 use serde::{Deserialize, Serialize};
 
 pub use self::{
     engine::EngineSetting,
-    redis::{RedisMulti, RedisPipeline},
+    redis::{MultiKeyTransactionPolicy, PipelineOrdering},
     units::{SizeSetting, TimeSetting},
 };
 
@@ -68,10 +69,10 @@ pub struct NodeConfig {
     pub redis_buckets: Vec<String>,
     /// How to handle a Redis `MULTI` transaction that spans several keys.
     #[serde(default)]
-    pub redis_multi: RedisMulti,
+    pub redis_multi: MultiKeyTransactionPolicy,
     /// Whether the writes of one Redis connection to different keys may overtake each other.
     #[serde(default)]
-    pub redis_pipeline: RedisPipeline,
+    pub redis_pipeline: PipelineOrdering,
     /// Whether Redis clients may load and run Lua scripts.
     #[serde(default = "redis::default_scripts")]
     pub redis_scripts: bool,
@@ -169,7 +170,7 @@ pub struct NodeConfig {
     pub dev_cut_file: Option<PathBuf>,
     /// The delay that `quorate dev` puts between sites. Only for nodes that listen on loopback.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub dev_delay: Option<DevDelay>,
+    pub dev_delay: Option<SimulatedSiteDelay>,
     /// The file that contains this configuration. The server reads it again at SIGHUP.
     #[serde(skip)]
     pub file: Option<PathBuf>,
@@ -285,7 +286,7 @@ impl Default for ClusterSection {
 /// The delay of the packets between the sites of `quorate dev`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct DevDelay {
+pub struct SimulatedSiteDelay {
     /// The one-way delay between two sites.
     pub each_way: TimeSetting,
     /// The file that lists the addresses of each site on one line.
@@ -394,7 +395,7 @@ impl NodeConfig {
     }
 
     /// Returns the number of threads that serve requests.
-    pub(crate) fn threads(&self) -> usize {
+    pub(crate) fn thread_count(&self) -> usize {
         // `available_parallelism` respects the process's CPU affinity and the quota of its cgroup.
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         self.threads
@@ -493,7 +494,7 @@ impl NodeConfig {
             }
             (DurabilityMode::Interval, Some(_)) | (DurabilityMode::Sync, None) => {}
         }
-        if Partitions::new(self.cluster.partitions).is_none() {
+        if PartitionCount::new(self.cluster.partitions).is_none() {
             problems.push(format!(
                 "cluster.partitions = {} is not a power of two from {PARTITIONS_MIN} to \
                  {PARTITIONS_MAX}",
@@ -529,7 +530,7 @@ impl NodeConfig {
             }
         }
         for origin in &self.http_origins {
-            if let Err(problem) = crate::view::text::parse_origin(origin) {
+            if let Err(problem) = crate::view::text_formats::parse_cors_origin(origin) {
                 problems.push(format!("http_origins: {problem}"));
             }
         }
@@ -546,17 +547,17 @@ impl NodeConfig {
     }
 
     /// Returns this node as a ring member, with its advertised address. Fails if an attribute is invalid.
-    pub fn own_member(&self) -> Result<Member, MemberError> {
+    pub fn own_ring_member(&self) -> Result<Member, MemberError> {
         if let Some(me) = self.members.iter().find(|member| member.name == self.name) {
             let mut me = me.clone();
             me.address = self.advertised_address(&me);
-            return me.member();
+            return me.to_ring_member();
         }
         let address = self.advertise.as_ref().unwrap_or(&self.listen);
         let default = default_zone();
         let zone = self.zone.as_ref().unwrap_or(&default);
         Member::new(&self.name, address, zone, self.weight.unwrap_or(1))?
-            .in_site(self.site.as_deref().unwrap_or(MAIN_SITE))
+            .with_site(self.site.as_deref().unwrap_or(MAIN_SITE))
     }
 
     /// Returns the address that others use for this node, given its entry in `members`: `advertise` if
@@ -573,7 +574,7 @@ impl NodeConfig {
     }
 
     /// Checks a configuration without `members`: it needs an address that other nodes can use.
-    fn check_without_members(&self, problems: &mut Vec<String>) {
+    fn check_address_if_no_members(&self, problems: &mut Vec<String>) {
         let listen = self.listen.parse::<SocketAddr>();
         let everywhere = listen.is_ok_and(|address| address.ip().is_unspecified());
         if everywhere && self.advertise.is_none() {
@@ -582,7 +583,7 @@ impl NodeConfig {
                  nodes use",
                 self.listen
             ));
-        } else if let Err(error) = self.own_member() {
+        } else if let Err(error) = self.own_ring_member() {
             problems.push(format!("this node, {:?}: {error}", self.name));
         }
         if self.bootstrap && !self.join.is_empty() {
@@ -594,7 +595,7 @@ impl NodeConfig {
 
     fn check_members(&self, problems: &mut Vec<String>) {
         if self.members.is_empty() {
-            return self.check_without_members(problems);
+            return self.check_address_if_no_members(problems);
         }
         if self.bootstrap {
             let text = "[[members]] lists the initial members of a new cluster and cannot be \
@@ -603,10 +604,10 @@ impl NodeConfig {
         }
         let mut ids = BTreeSet::new();
         for member in &self.members {
-            if let Err(error) = member.member() {
+            if let Err(error) = member.to_ring_member() {
                 problems.push(format!("member {:?}: {error}", member.name));
             }
-            if !ids.insert(NodeId::of_name(&member.name)) {
+            if !ids.insert(NodeId::from_name(&member.name)) {
                 problems.push(format!("member {:?} is listed twice", member.name));
             }
         }
@@ -635,7 +636,7 @@ impl NodeConfig {
             let listed = me.weight;
             problems.push(format!("weight = {weight}, but [[members]] says {listed}"));
         }
-        if let Err(error) = self.own_member() {
+        if let Err(error) = self.own_ring_member() {
             problems.push(format!("this node, {:?}: {error}", self.name));
         }
     }
@@ -654,8 +655,8 @@ impl NodeConfig {
 
 impl MemberConfig {
     /// Converts the entry to a member of the ring.
-    pub fn member(&self) -> Result<Member, MemberError> {
-        Member::new(&self.name, &self.address, &self.zone, self.weight)?.in_site(&self.site)
+    pub fn to_ring_member(&self) -> Result<Member, MemberError> {
+        Member::new(&self.name, &self.address, &self.zone, self.weight)?.with_site(&self.site)
     }
 }
 
@@ -755,7 +756,7 @@ mod tests {
     #[test]
     fn listen_and_advertise_override_listed_member_address() {
         let mut config = config();
-        let address = |config: &NodeConfig| config.own_member().unwrap().address;
+        let address = |config: &NodeConfig| config.own_ring_member().unwrap().address;
         assert_eq!(address(&config), "127.0.0.1:7400");
         config.listen = "0.0.0.0:7500".to_owned();
         assert_eq!(

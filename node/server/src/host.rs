@@ -8,24 +8,24 @@
 //! Code that holds the lock must not access the disk or await. Nor may it iterate over all requests,
 //! connections or buckets on behalf of a single request.
 
-mod batch;
+mod access_grants;
+mod credential_revocation;
 mod gauges;
-mod grants;
 pub(crate) mod health;
-mod inbox;
+mod input_batching;
 mod load_reports;
 mod membership;
 pub(crate) mod memory_monitor;
 mod op_ids;
-mod quotas;
-mod redis_relay;
-mod requests;
-mod revocation;
-mod scoped_request;
+mod pending_requests;
+mod permission_recheck;
+mod redis_broadcast;
+mod request_inbox;
 pub(crate) mod service_status;
 pub(crate) mod split_brain;
 mod store_pauses;
-pub(super) mod submit;
+pub(super) mod submit_request;
+mod user_quotas;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -41,11 +41,11 @@ use std::{
 use arc_swap::ArcSwap;
 use quorate_client::tls::{Alpn, CertificateExpiry, Credentials, TlsError};
 use quorate_core::{
-    cluster::access::AccessTable,
+    cluster::authorization::AccessTable,
     effect::{
-        activity::timeline::Timeline,
-        api::{CompactionProgress, HostStatus, Moment, Output},
-        event::Event,
+        node_io::{ClockReading, CompactionProgress, HostStatus, Output},
+        observability_event::Event,
+        request_tracking::timeline::Timeline,
     },
     message::{Message, Principal, TrafficClass},
     node::Node,
@@ -60,35 +60,38 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use self::requests::{OpenRequest, OpenRequests, Recipient};
+use self::pending_requests::{OpenRequest, OpenRequests, ResponseRecipient};
 use crate::{
-    access::{Connections, token::TokenVerifier},
+    access::{Connections, bearer_token::TokenVerifier},
     config::error::ServeError,
     disk::{
         corruption_evidence::{CorruptionEvidence, add_corrupt_records},
-        readers::{ReadResult, Readers},
+        reader_threads::{ReadResult, Readers},
         store_thread::StoreHandle,
         watchdog::Watchdog,
     },
-    net::{buffers::Buffers, codec::send_response, link::Link, ring_push::ConnectedClients},
+    net::{
+        buffer_pools::BufferPools, codec::send_response, peer_link::Link,
+        ring_push::ConnectedClients,
+    },
     observe::{
         event_log::report_event,
         metrics::{Metrics, buckets::BucketLabels},
         recent_events::{NameResolver, RecentEvents},
         traces::Tracer,
     },
-    os::{clock::Clock, timer::reschedule},
+    os::{clock::Clock, postponable_timer::reschedule},
 };
 
 /// The maximum number of group commits whose results are passed to the node's state machine in one call.
-const COMMIT_GROUPS_MAX: usize = 16;
+const COMMITS_PER_BATCH_MAX: usize = 16;
 /// The maximum number of groups of disk reads that are passed to the node's state machine in one call.
-const READ_GROUPS_MAX: usize = 64;
+const READ_GROUPS_PER_BATCH_MAX: usize = 64;
 
 /// The node's state machine, with the store, peer links and clock that carry out its outputs.
 pub(super) struct Host {
     inner: Mutex<HostState>,
-    inbox: inbox::Inbox,
+    inbox: request_inbox::Inbox,
     next_request_id: AtomicU64,
     /// Notified when a node that was able to serve clients may have become unable to.
     pub(super) service_changed: Notify,
@@ -108,7 +111,7 @@ pub(super) struct Host {
     readers: Readers,
     pub(super) clock: Clock,
     pub(super) metrics: Metrics,
-    pub(super) buffers: Buffers,
+    pub(super) buffers: BufferPools,
     pub(super) recent_events: RecentEvents,
     /// `None` unless an OpenTelemetry collector is configured.
     pub(super) tracer: Option<Tracer>,
@@ -118,8 +121,8 @@ pub(super) struct Host {
     pub(super) name: String,
     pub(super) site: String,
     disk: DiskMonitor,
-    dialler: Dialler,
-    broadcast_handler: redis_relay::BroadcastHandler,
+    dialler: PeerDialler,
+    broadcast_handler: redis_broadcast::BroadcastHandler,
     op_ids: op_ids::OpIdPool,
     pub(super) process: split_brain::ProcessIdentity,
     /// Cancelled when the node has to stop, for example because its store failed.
@@ -135,7 +138,7 @@ struct HostState {
     /// The number of reads and scans that have not completed.
     reads_in_flight: usize,
     /// The messages and responses that the node has produced under the lock, to be sent after it is released.
-    outgoing: Vec<Outgoing>,
+    outgoing: Vec<OutgoingMessage>,
     /// True if the new ring must be pushed to clients after the lock is released.
     ring_changed: bool,
     /// The state of the disk at the last check.
@@ -145,7 +148,7 @@ struct HostState {
     open_requests: OpenRequests,
     /// Whether the node was ready after the last batch.
     was_ready: bool,
-    quotas: quotas::RequestQuotas,
+    quotas: user_quotas::RequestQuotas,
     bucket_labels: BucketLabels,
     /// The instant at which the timer task will next wake up.
     timer_deadline: Option<Instant>,
@@ -154,7 +157,7 @@ struct HostState {
 
 /// A message or response from the node's state machine, to be encoded and sent after the node's lock is
 /// released.
-enum Outgoing {
+enum OutgoingMessage {
     Message(Arc<Link>, TrafficClass, Message),
     Response(OpenRequest, Response),
     /// The timeline of a finished request, and the name of the target node of each of its calls.
@@ -162,16 +165,16 @@ enum Outgoing {
 }
 
 /// The arguments of `Host::new`.
-pub(super) struct HostParts {
+pub(super) struct HostDependencies {
     pub(super) node: Node,
     pub(super) process: split_brain::ProcessIdentity,
     pub(super) tokens: TokenVerifier,
     pub(super) store: StoreHandle,
     pub(super) readers: Readers,
-    pub(super) dialler: Dialler,
+    pub(super) dialler: PeerDialler,
     pub(super) clock: Clock,
     pub(super) metrics: Metrics,
-    pub(super) buffers: Buffers,
+    pub(super) buffers: BufferPools,
     pub(super) connections: Arc<Connections>,
     pub(super) cluster: u128,
     pub(super) name: String,
@@ -180,20 +183,20 @@ pub(super) struct HostParts {
 }
 
 /// The credentials and hello with which this node opens links (outgoing connections) to peers.
-pub(super) struct Dialler {
+pub(super) struct PeerDialler {
     pub(super) credentials: Mutex<Arc<Credentials>>,
     pub(super) hello: Hello,
     /// Passes each new outgoing peer connection to the task that keeps them connected.
     pub(super) links: mpsc::UnboundedSender<Arc<Link>>,
 }
 
-impl Dialler {
+impl PeerDialler {
     fn credentials(&self) -> Arc<Credentials> {
         let credentials = self.credentials.lock();
         credentials.expect("a panic ends the process").clone()
     }
 
-    fn create_link(&self, member: &Member, buffers: &Buffers) -> Result<Link, TlsError> {
+    fn create_peer_link(&self, member: &Member, buffers: &BufferPools) -> Result<Link, TlsError> {
         let name = member.name.clone();
         let address = member.address.clone();
         let credentials = self.credentials();
@@ -238,11 +241,11 @@ pub(super) struct DiskState {
 }
 
 impl Host {
-    pub(super) fn new(parts: HostParts) -> Self {
+    pub(super) fn new(parts: HostDependencies) -> Self {
         let host = Self {
-            access: ArcSwap::new(parts.node.view().access().clone()),
+            access: ArcSwap::new(parts.node.view().access_rules().clone()),
             epoch: AtomicU64::default(),
-            inbox: inbox::Inbox::default(),
+            inbox: request_inbox::Inbox::default(),
             next_request_id: AtomicU64::new(1),
             service_changed: Notify::new(),
             tokens: ArcSwap::from_pointee(parts.tokens),
@@ -261,7 +264,7 @@ impl Host {
                 busy_time: Duration::ZERO,
                 open_requests: OpenRequests::default(),
                 was_ready: false,
-                quotas: quotas::RequestQuotas::new(&parts.buffers.budget.core_limits()),
+                quotas: user_quotas::RequestQuotas::new(&parts.buffers.budget.core_limits()),
                 bucket_labels: BucketLabels::new(parts.metrics.buckets.clone()),
                 timer_deadline: None,
                 failure: None,
@@ -282,20 +285,20 @@ impl Host {
             process: parts.process,
             disk: parts.disk,
             dialler: parts.dialler,
-            broadcast_handler: redis_relay::BroadcastHandler::new(),
+            broadcast_handler: redis_broadcast::BroadcastHandler::new(),
             failed: CancellationToken::new(),
         };
         host.drive_node(|_, _| ());
         host
     }
 
-    fn inner(&self) -> MutexGuard<'_, HostState> {
+    fn lock_state(&self) -> MutexGuard<'_, HostState> {
         self.inner.lock().expect("a panic ends the process")
     }
 
     /// Locks the node's state machine, lets `apply` pass inputs to it, and then sends the resulting outputs.
-    fn drive_node<T>(&self, apply: impl FnOnce(&mut HostState, Moment) -> T) -> T {
-        let mut inner = self.inner();
+    fn drive_node<T>(&self, apply: impl FnOnce(&mut HostState, ClockReading) -> T) -> T {
+        let mut inner = self.lock_state();
         // The clock is read under the lock, so that the node's time never goes back.
         let now = self.clock.now();
         let result = apply(&mut inner, now);
@@ -321,17 +324,17 @@ impl Host {
             inner
                 .links
                 .values()
-                .for_each(|link| link.require_version(version));
+                .for_each(|link| link.require_cluster_version(version));
         }
-        let end = self.clock.mono();
+        let end = self.clock.monotonic_now();
         inner.busy_time += end.since(now.mono);
         drop(inner);
 
         if ring_changed {
             self.clients
-                .send_ring(|| self.inner().node.view().ring_reply());
+                .send_ring(|| self.lock_state().node.view().ring_reply());
         }
-        self.send_all(outgoing, end);
+        self.send_outgoing(outgoing, end);
         if has_commands {
             self.commands_ready.notify_one();
         }
@@ -359,18 +362,18 @@ impl Host {
                 .record_response(bucket, &response);
         }
         if let Some(series) = &request.bucket_metrics
-            && !matches!(request.recipient, Recipient::Cancelled)
+            && !matches!(request.recipient, ResponseRecipient::Cancelled)
         {
-            series.count(op, &response, took);
+            series.count_request(op, &response, took);
         }
         match request.recipient {
-            Recipient::Cancelled => self.metrics.count_cancelled(op, took),
-            Recipient::SendQueue { batch, frame } => {
-                batch.fit_response(&mut response, &self.metrics);
+            ResponseRecipient::Cancelled => self.metrics.count_cancelled(op, took),
+            ResponseRecipient::SendQueue { batch, frame } => {
+                batch.fit_response_to_memory(&mut response, &self.metrics);
                 self.metrics.count_served(op, &response, took);
                 send_response(&batch.send_queue, frame, &response);
             }
-            Recipient::Task(task) => {
+            ResponseRecipient::Task(task) => {
                 self.metrics.count_served(op, &response, took);
                 // Ignore a send error: the requesting task has stopped waiting.
                 drop(task.send(response));
@@ -383,7 +386,7 @@ impl Host {
     }
 
     /// Like [`submit_request`](Self::submit_request), but a read first reserves memory for its response.
-    pub(super) async fn reserve_and_submit(
+    pub(super) async fn reserve_memory_and_submit(
         self: &Arc<Self>,
         request: Request,
         from: &Principal,
@@ -405,15 +408,19 @@ impl Host {
     }
 
     fn on_store_completions(&self, completions: impl Iterator<Item = Completion>) {
-        self.drive_in_batches(completions, |inner, now, completion| {
+        self.feed_node_in_batches(completions, |inner, now, completion| {
             match completion {
                 Completion::Read { .. } | Completion::ReadMany { .. } => inner.reads_in_flight -= 1,
                 Completion::Scanned { .. } => {
                     inner.reads_in_flight -= 1;
-                    inner.node.handle_gaps(inner.store.reader().gaps());
+                    inner
+                        .node
+                        .handle_lost_ranges(inner.store.reader().lost_token_ranges());
                 }
                 // Report new gaps: a write that waited for a store repair may refer to a chunk that was lost.
-                Completion::Written { .. } => inner.node.handle_gaps(inner.store.reader().gaps()),
+                Completion::Written { .. } => inner
+                    .node
+                    .handle_lost_ranges(inner.store.reader().lost_token_ranges()),
                 Completion::DiskFull { .. } | Completion::Failed { .. } => {}
             }
             inner.node.handle_completion(now, completion);
@@ -425,10 +432,12 @@ impl Host {
     fn process_outputs(&self, inner: &mut HostState) {
         while let Some(timeline) = inner.node.poll_trace() {
             let nodes = timeline.calls.iter().map(|call| call.node);
-            let names = nodes.map(|node| inner.node.view().name_of(node)).collect();
+            let names = nodes
+                .map(|node| inner.node.view().node_name(node))
+                .collect();
             inner
                 .outgoing
-                .push(Outgoing::Trace(Box::new(timeline), names));
+                .push(OutgoingMessage::Trace(Box::new(timeline), names));
         }
         while let Some(output) = inner.node.poll_output() {
             match output {
@@ -436,10 +445,10 @@ impl Host {
                     if let Some(link) = inner.links.get(&to) {
                         inner
                             .outgoing
-                            .push(Outgoing::Message(link.clone(), class, message));
+                            .push(OutgoingMessage::Message(link.clone(), class, message));
                     }
                 }
-                Output::Connect(member) => self.ensure_link(inner, &member),
+                Output::Connect(member) => self.ensure_peer_link(inner, &member),
                 Output::Disconnect(node) => {
                     if let Some(link) = inner.links.remove(&node) {
                         link.mark_replaced();
@@ -447,7 +456,9 @@ impl Host {
                 }
                 Output::Reply { id, response } => {
                     if let Some(request) = inner.open_requests.remove(id.0) {
-                        inner.outgoing.push(Outgoing::Response(request, response));
+                        inner
+                            .outgoing
+                            .push(OutgoingMessage::Response(request, response));
                     }
                 }
                 Output::Store(write @ Command::Write { .. }) => inner.store.queue_write(write),
@@ -464,7 +475,7 @@ impl Host {
                     ) {
                         self.service_changed.notify_one();
                     }
-                    let name = |node| inner.node.view().name_of(node);
+                    let name = |node| inner.node.view().node_name(node);
                     report_event(&event, &name, &self.metrics);
                     // Check for buckets with more replicas than the ring has nodes. Creating a bucket
                     // also emits `RingChanged`, so new buckets are checked too.
@@ -475,7 +486,7 @@ impl Host {
                                 phase: Phase::Stable,
                                 ..
                             }
-                    ) && let Some(short) = inner.node.view().under_replicated()
+                    ) && let Some(short) = inner.node.view().under_replicated_buckets()
                     {
                         tracing::warn!("{short}");
                     }
@@ -487,7 +498,7 @@ impl Host {
                     self.recent_events
                         .record(&event, &names, &self.name, wall_ms);
                     if let Event::StoreFailed { reason } = event {
-                        inner.failure = Some(ServeError::store(&self.disk.dir, &reason));
+                        inner.failure = Some(ServeError::store_failure(&self.disk.dir, &reason));
                         self.failed.cancel();
                     } else if let Event::UnreadableConfig { reason } = event {
                         inner.failure = Some(ServeError::UnreadableConfig(reason));
@@ -499,14 +510,14 @@ impl Host {
     }
 
     /// Creates a link (an outgoing connection) to a member, unless a link to its current address exists.
-    fn ensure_link(&self, inner: &mut HostState, member: &Member) {
+    fn ensure_peer_link(&self, inner: &mut HostState, member: &Member) {
         let known = inner.links.get(&member.id);
-        if known.is_some_and(|link| link.is_to_member(member)) {
+        if known.is_some_and(|link| link.has_address_of_member(member)) {
             return;
         }
-        match self.dialler.create_link(member, &self.buffers) {
+        match self.dialler.create_peer_link(member, &self.buffers) {
             Ok(link) => {
-                link.require_version(inner.node.view().config().version);
+                link.require_cluster_version(inner.node.view().config().version);
                 let link = Arc::new(link);
                 if let Some(old) = inner.links.insert(member.id, link.clone()) {
                     old.mark_replaced();
@@ -523,7 +534,7 @@ impl Host {
 
     /// Uses these credentials for all new connections to other nodes.
     pub(super) fn renew_credentials(&self, credentials: Arc<Credentials>) -> Result<(), TlsError> {
-        let inner = self.inner();
+        let inner = self.lock_state();
         for link in inner.links.values() {
             link.renew_credentials(|name| credentials.client_config(Alpn::Peer, Some(name)))?;
         }
@@ -559,7 +570,7 @@ impl Host {
                 () = sleep.as_mut() => self.drive_node(|inner, now| inner.node.handle_timeout(now)),
             }
             let next = {
-                let mut inner = self.inner();
+                let mut inner = self.lock_state();
                 inner.timer_deadline = inner.node.poll_timeout();
                 inner.timer_deadline
             };
@@ -573,7 +584,7 @@ impl Host {
     /// Reschedules the timer task if its timeout is obsolete, for example after a probe's response, to avoid
     /// a useless wake-up. Calling this after every request would cost more than it saves.
     pub(super) fn postpone_timer(&self) {
-        let inner = self.inner();
+        let inner = self.lock_state();
         if inner.timer_deadline < inner.node.poll_timeout() {
             self.timer_changed.notify_one();
         }
@@ -586,7 +597,7 @@ impl Host {
             self.commands_ready.notified().await;
             tokio::task::yield_now().await;
             let reads = {
-                let mut inner = self.inner();
+                let mut inner = self.lock_state();
                 inner.store.submit_writes();
                 mem::take(&mut inner.queued_reads)
             };
@@ -596,8 +607,12 @@ impl Host {
 
     /// Passes the results of reads and scans to the node.
     pub(super) async fn forward_read_results(&self, mut results: mpsc::Receiver<Vec<ReadResult>>) {
-        let mut batch = Vec::with_capacity(READ_GROUPS_MAX);
-        while results.recv_many(&mut batch, READ_GROUPS_MAX).await != 0 {
+        let mut batch = Vec::with_capacity(READ_GROUPS_PER_BATCH_MAX);
+        while results
+            .recv_many(&mut batch, READ_GROUPS_PER_BATCH_MAX)
+            .await
+            != 0
+        {
             self.on_store_completions(
                 batch
                     .drain(..)
@@ -615,15 +630,19 @@ impl Host {
         &self,
         mut completions: mpsc::Receiver<Vec<Completion>>,
     ) {
-        let mut groups = Vec::with_capacity(COMMIT_GROUPS_MAX);
-        while completions.recv_many(&mut groups, COMMIT_GROUPS_MAX).await != 0 {
+        let mut groups = Vec::with_capacity(COMMITS_PER_BATCH_MAX);
+        while completions
+            .recv_many(&mut groups, COMMITS_PER_BATCH_MAX)
+            .await
+            != 0
+        {
             self.on_store_completions(groups.drain(..).flatten());
         }
     }
 
     /// The addresses of the other members. `None` if the list is empty, but possibly out of date.
     pub(super) fn peer_addresses(&self) -> Option<Vec<String>> {
-        let inner = self.inner();
+        let inner = self.lock_state();
         let view = inner.node.view();
         let others = view
             .members()
@@ -634,28 +653,28 @@ impl Host {
     }
 
     /// Starts a compaction if one is due, and returns the state of the disk. Blocks while the disk hangs.
-    pub(super) fn check_disk(&self) -> DiskState {
-        let inner = self.inner();
+    pub(super) fn poll_disk_and_compact(&self) -> DiskState {
+        let inner = self.lock_state();
         let store = inner.store.reader().clone();
-        let compaction = inner.node.compaction_due();
+        let compaction = inner.node.due_compaction_request();
         drop(inner);
         // A read or a compaction can fail the store while the node has nothing to commit.
-        if let Some(reason) = store.failure() {
-            self.inner().failure = Some(ServeError::store(&self.disk.dir, &reason));
+        if let Some(reason) = store.fatal_error() {
+            self.lock_state().failure = Some(ServeError::store_failure(&self.disk.dir, &reason));
             self.failed.cancel();
         }
         let statistics = store.statistics();
         self.metrics.engine.update(&statistics);
         if let Some(compaction) = compaction {
-            store.compact(compaction);
+            store.request_compaction(compaction);
         }
         let free = self
             .disk
             .watchdog
-            .watch(|| quorate_store::free_bytes(&self.disk.dir).ok());
+            .run_monitored(|| quorate_store::free_bytes(&self.disk.dir).ok());
         self.schedule_store_pauses(&store);
         let found = self.metrics.corrupt_records.get();
-        let mut saved_corrupt_count = self.inner().disk.saved_corrupt_count;
+        let mut saved_corrupt_count = self.lock_state().disk.saved_corrupt_count;
         // If the disk is full, the next check tries again.
         if saved_corrupt_count < found
             && add_corrupt_records(&self.disk.dir, found - saved_corrupt_count).is_ok()
@@ -668,7 +687,7 @@ impl Host {
             compaction_bytes: store.compaction_headroom(),
             used_bytes: store.disk_bytes(),
             free_bytes: free,
-            compaction: store.compaction(),
+            compaction: store.compaction_progress(),
             is_stalled: statistics.is_stalled,
         }
     }
@@ -686,7 +705,9 @@ impl Host {
                 .links
                 .values()
                 .filter_map(|link| link.last_connect_error());
-            inner.node.handle_gaps(inner.store.reader().gaps());
+            inner
+                .node
+                .handle_lost_ranges(inner.store.reader().lost_token_ranges());
             inner.node.handle_host_status(HostStatus {
                 compaction: disk.compaction.clone(),
                 corruption_findings: disk.evidence.findings,
@@ -694,7 +715,7 @@ impl Host {
                 disk_bytes: disk.used_bytes,
                 disk_free: free.unwrap_or(0),
                 disk_low: low,
-                engine: Some(inner.store.reader().engine().name()),
+                engine: Some(inner.store.reader().engine_kind().name()),
                 is_debug_build: cfg!(debug_assertions),
                 unreachable: failures.collect(),
                 certificate_expires: expiry.own.min(expiry.ca),
@@ -708,12 +729,12 @@ impl Host {
 
     /// The cluster's time in Unix milliseconds. `None` until a majority of the members has confirmed it.
     pub(super) fn cluster_time_ms(&self) -> Option<u64> {
-        let inner = self.inner();
-        inner.node.view().time_ms(self.clock.now())
+        let inner = self.lock_state();
+        inner.node.view().cluster_time_ms(self.clock.now())
     }
 
     pub(super) fn is_ready(&self) -> bool {
-        self.inner().node.view().is_ready()
+        self.lock_state().node.view().is_ready()
     }
 
     /// A bucket's value size limit in bytes. `None` if the bucket does not exist.
@@ -722,12 +743,12 @@ impl Host {
     }
 
     pub(super) fn is_rebuilding(&self) -> bool {
-        self.inner().node.view().is_rebuilding()
+        self.lock_state().node.view().is_rebuilding()
     }
 
     /// The cluster configuration that this node knows.
-    pub(super) fn config(&self) -> Arc<ClusterConfig> {
-        self.inner().node.view().config().clone()
+    pub(super) fn cluster_config(&self) -> Arc<ClusterConfig> {
+        self.lock_state().node.view().config().clone()
     }
 
     /// The epoch of the ring that this node has adopted.
@@ -736,7 +757,7 @@ impl Host {
     }
 
     pub(super) fn is_draining(&self) -> bool {
-        self.inner().node.view().is_draining()
+        self.lock_state().node.view().is_draining()
     }
 
     /// Begins a graceful stop: health checks report "not ready" from now on. Returns the instant from
@@ -748,17 +769,17 @@ impl Host {
     }
 
     pub(super) fn requests_in_flight(&self) -> usize {
-        self.inner().node.view().in_flight()
+        self.lock_state().node.view().requests_in_flight()
     }
 
     /// Takes the reason why the node has stopped itself, if it did.
-    pub(super) fn take_failure(&self) -> Option<ServeError> {
-        self.inner().failure.take()
+    pub(super) fn take_fatal_error(&self) -> Option<ServeError> {
+        self.lock_state().failure.take()
     }
 
     /// Lets the store's thread flush and end.
     pub(super) fn close_store(&self) {
-        self.inner().store.close();
+        self.lock_state().store.close();
     }
 
     /// Ends the threads that read the store. Never returns if a read hangs.

@@ -11,31 +11,31 @@
 
 mod access;
 mod batch;
-mod body;
 mod bucket_size;
 mod buckets;
+mod change_feed;
 mod cluster;
+mod cluster_load;
 mod content_negotiation;
 mod cors;
 mod dashboard;
 mod error;
-mod events;
-mod feed;
-mod frontend;
+mod event_stream;
 mod graceful_close;
 mod headers;
-mod load;
 mod long_poll;
 mod openapi;
-mod proxy;
-mod query;
+mod range_query;
 mod read;
+mod reject_unused_input;
+mod request_body;
+mod reverse_proxy;
 mod server;
-mod unused_input;
+mod shared_state;
 mod url_params;
 mod write;
-mod write_spec;
 mod write_timeout;
+mod write_validation;
 
 use std::sync::Arc;
 
@@ -47,22 +47,22 @@ use axum::{
     response::{IntoResponse, Response},
     routing::{get, post, put},
 };
-use quorate_core::{cluster::access::Right, message::ClientProtocol};
+use quorate_core::{cluster::authorization::AccessRight, message::ClientProtocol};
 use quorate_wire::{ConditionKind, ErrorCode};
 use tokio::{net::TcpListener, sync::watch};
 
-pub(super) use self::frontend::{HttpFrontend, HttpSettings};
+pub(super) use self::shared_state::{HttpFrontend, HttpSettings};
 use self::{
-    error::{HttpError, NeedsAuditEntry, NeedsErrorCount},
-    frontend::HttpState,
+    error::{HttpError, UnauditedErrorMarker, UncountedErrorMarker},
+    shared_state::HttpState,
     url_params::KeyPath,
 };
 use crate::{
     access::{
         ConnectionHandle,
-        transport::{TLS_ADVICE, TLS_REQUIRED_MESSAGE, Transport},
+        plaintext_policy::{TLS_ADVICE, TLS_REQUIRED_MESSAGE, TransportSecurity},
     },
-    config::files::PublicTls,
+    config::files::FrontendTls,
     observe::traces,
 };
 
@@ -81,7 +81,7 @@ const VALUE_CSP: &str = "sandbox; default-src 'none'; frame-ancestors 'none'";
 pub(super) async fn serve(
     web: HttpFrontend,
     listener: TcpListener,
-    tls: watch::Receiver<PublicTls>,
+    tls: watch::Receiver<FrontendTls>,
 ) {
     web.host
         .advertise_address(ClientProtocol::Http, web.settings.address.advertised());
@@ -94,23 +94,23 @@ fn router(web: Arc<HttpFrontend>) -> Router {
         .route("/health/live", get(|| async { "live\n" }))
         .route("/health/quorum", get(health_quorum))
         .route("/metrics", get(metrics))
-        .route("/openapi.json", get(openapi::document))
-        .route_layer(middleware::map_request(unused_input::reject_params))
+        .route("/openapi.json", get(openapi::serve_document))
+        .route_layer(middleware::map_request(reject_unused_input::reject_params))
         .route("/health/ready", get(health_ready))
-        .route_layer(middleware::map_request(unused_input::reject_body));
+        .route_layer(middleware::map_request(reject_unused_input::reject_body));
     dashboard::routes(Router::new())
         .route("/v1/status", get(cluster::status))
-        .route("/v1/nodes", get(cluster::nodes))
+        .route("/v1/nodes", get(cluster::get_node_addresses))
         .route("/v1/ring", get(cluster::ring))
-        .route("/v1/plan", get(cluster::plan))
-        .route("/v1/transfers", get(cluster::transfers))
+        .route("/v1/plan", get(cluster::get_ring_plan))
+        .route("/v1/transfers", get(cluster::get_ring_transfers))
         .route("/v1/repair", get(cluster::repair_status))
         .route("/v1/buckets", get(cluster::buckets))
         .route(
             "/v1/buckets/{bucket}",
-            get(buckets::show)
-                .put(buckets::put)
-                .delete(buckets::remove)
+            get(buckets::get_bucket)
+                .put(buckets::create_or_update_bucket)
+                .delete(buckets::drop_bucket)
                 .fallback(|| async { method_not_allowed("GET, HEAD, PUT, DELETE") }),
         )
         .route(
@@ -120,20 +120,20 @@ fn router(web: Arc<HttpFrontend>) -> Router {
                 .fallback(|| async { method_not_allowed("PUT, DELETE") }),
         )
         .route("/v1/buckets/{bucket}/size", get(bucket_size::measure))
-        .route("/v1/load", get(load::recent))
-        .route("/v1/top", get(cluster::top))
-        .route("/v1/events", get(events::recent))
-        .route("/events", get(events::stream))
-        .route_layer(middleware::map_request(unused_input::reject_params))
+        .route("/v1/load", get(cluster_load::get_recent_load))
+        .route("/v1/top", get(cluster::get_top_activity))
+        .route("/v1/events", get(event_stream::get_recent_events))
+        .route("/events", get(event_stream::stream_events))
+        .route_layer(middleware::map_request(reject_unused_input::reject_params))
         // The handlers below check their own parameters.
-        .route("/kv/_batch", post(batch::run).fallback(handle_kv))
+        .route("/kv/_batch", post(batch::handle_batch).fallback(handle_kv))
         .route("/kv/{*path}", axum::routing::any(handle_kv))
-        .route("/items/{*path}", get(query::items))
-        .route("/index/{*path}", get(query::find))
-        .route("/feed/{*path}", get(feed::follow))
-        .route("/v1/slow", get(cluster::slow))
-        .route("/v1/explain/{*path}", get(cluster::explain))
-        .route_layer(middleware::map_request(unused_input::reject_body))
+        .route("/items/{*path}", get(range_query::query_collection))
+        .route("/index/{*path}", get(range_query::query_index))
+        .route("/feed/{*path}", get(change_feed::handle_feed_request))
+        .route("/v1/slow", get(cluster::get_slow_requests))
+        .route("/v1/explain/{*path}", get(cluster::explain_key_replicas))
+        .route_layer(middleware::map_request(reject_unused_input::reject_body))
         .fallback(not_found)
         .layer(DefaultBodyLimit::disable())
         .layer(middleware::from_fn_with_state(web.clone(), check_request))
@@ -141,7 +141,7 @@ fn router(web: Arc<HttpFrontend>) -> Router {
         .method_not_allowed_fallback(wrong_method)
         .layer(middleware::from_fn_with_state(
             web.clone(),
-            finalize_response,
+            add_common_headers,
         ))
         .with_state(web)
 }
@@ -151,7 +151,7 @@ async fn handle_kv(State(web): HttpState, request: Request) -> Result<Response, 
     let principal = web.principal(request.headers())?;
     let target = KeyPath::from_uri(request.uri(), "/kv/")?;
     if !request.method().is_safe() {
-        web.require_right(&principal, Right::write(&target.bucket))?;
+        web.require_permission(&principal, AccessRight::write(&target.bucket))?;
     }
     // Box the write future, so that its size does not inflate the futures of thousands of long polls.
     match *request.method() {
@@ -167,7 +167,10 @@ async fn handle_kv(State(web): HttpState, request: Request) -> Result<Response, 
 }
 
 /// Returns the response to a health check if this node is not ready, apart from the `tolerated` condition.
-fn not_ready(web: &HttpFrontend, tolerated: Option<ConditionKind>) -> Option<(StatusCode, String)> {
+fn not_ready_response(
+    web: &HttpFrontend,
+    tolerated: Option<ConditionKind>,
+) -> Option<(StatusCode, String)> {
     let text = if web.host.is_ready() {
         let condition = web.host.critical_condition();
         let kind = condition
@@ -188,7 +191,7 @@ async fn health_ready(
 ) -> Result<(StatusCode, String), HttpError> {
     let must_be_admitted = request.uri().query() == Some("admitted");
     if !must_be_admitted {
-        unused_input::reject_params(request).await?;
+        reject_unused_input::reject_params(request).await?;
     }
     let tolerated = (!must_be_admitted).then_some(ConditionKind::NotAdmitted);
     let text = if web.host.is_rebuilding() {
@@ -196,13 +199,13 @@ async fn health_ready(
     } else {
         "ready\n"
     };
-    Ok(not_ready(&web, tolerated).unwrap_or_else(|| (StatusCode::OK, text.to_owned())))
+    Ok(not_ready_response(&web, tolerated).unwrap_or_else(|| (StatusCode::OK, text.to_owned())))
 }
 
 /// `/health/quorum`: whether this node is ready and can reach a majority of the ring, or of its site if the
 /// site can operate alone.
 async fn health_quorum(State(web): HttpState) -> (StatusCode, String) {
-    if let Some(rejection) = not_ready(&web, None) {
+    if let Some(rejection) = not_ready_response(&web, None) {
         return rejection;
     }
     let (members, unreachable) = web.host.member_reachability();
@@ -246,41 +249,41 @@ fn method_not_allowed(allowed: &str) -> HttpError {
 async fn check_request(
     State(web): HttpState,
     Extension(handle): Extension<Arc<ConnectionHandle>>,
-    Extension(transport): Extension<Transport>,
+    Extension(transport): Extension<TransportSecurity>,
     request: Request,
     next: Next,
 ) -> Response {
     // Reject even the dashboard's static files, because the page would then send its token in plaintext.
-    if transport == Transport::UntrustedPlaintext {
+    if transport == TransportSecurity::UntrustedPlaintext {
         return HttpError::new(StatusCode::FORBIDDEN, "denied", TLS_REQUIRED_MESSAGE)
-            .not_applied(Some(TLS_ADVICE))
+            .with_not_applied_note(Some(TLS_ADVICE))
             .into_response();
     }
-    if transport == Transport::TrustedPlaintext
+    if transport == TransportSecurity::TrustedPlaintext
         && !access::has_allowed_host(&request, &web.settings.allowed_hosts)
     {
         let message = "this host name is not allowed: use the node's address, or add the name to \
             http_allowed_hosts in node.toml";
         return HttpError::new(StatusCode::FORBIDDEN, "denied", message).into_response();
     }
-    if let Err(rejection) = web.check_site(request.headers()) {
+    if let Err(rejection) = web.check_site_header(request.headers()) {
         return rejection.into_response();
     }
     if web.host.tracer.is_some()
         && let Some(parent) = traces::parent_in(request.headers())
     {
         let work = web.run_while_token_valid(&handle, request, next);
-        return Box::pin(traces::with_parent(parent, work)).await;
+        return Box::pin(traces::with_parent_span(parent, work)).await;
     }
     web.run_while_token_valid(&handle, request, next).await
 }
 
 /// Adds the cluster's time, the site and security headers to every response. While the node drains, also
 /// closes the connection.
-async fn finalize_response(State(web): HttpState, request: Request, next: Next) -> Response {
+async fn add_common_headers(State(web): HttpState, request: Request, next: Next) -> Response {
     let is_value = request.uri().path().starts_with("/kv/");
     let policy = if is_value { VALUE_CSP } else { DASHBOARD_CSP };
-    let is_feed_stream = feed::wants_event_stream(&request);
+    let is_feed_stream = change_feed::wants_event_stream(&request);
     let origin = cors::Origin::from_request(&request, &web.settings.origins);
     let authorization = request.headers().get(header::AUTHORIZATION).cloned();
     let method = request.method().clone();
@@ -291,7 +294,7 @@ async fn finalize_response(State(web): HttpState, request: Request, next: Next) 
         Some(response) => response,
         None => next.run(request).await,
     };
-    if let Some(NeedsAuditEntry(why)) = response.extensions().get() {
+    if let Some(UnauditedErrorMarker(why)) = response.extensions().get() {
         let token = authorization
             .as_ref()
             .and_then(|given| Some(given.to_str().ok()?.split_once(' ')?.1));
@@ -302,7 +305,11 @@ async fn finalize_response(State(web): HttpState, request: Request, next: Next) 
     web.host
         .metrics
         .count_http_response(response.status().as_u16());
-    if response.extensions().get::<NeedsErrorCount>().is_some() {
+    if response
+        .extensions()
+        .get::<UncountedErrorMarker>()
+        .is_some()
+    {
         web.host
             .metrics
             .load
@@ -310,10 +317,12 @@ async fn finalize_response(State(web): HttpState, request: Request, next: Next) 
     }
     // This changes the status to 200, so it must follow the metrics, which count the real status.
     if is_feed_stream && response.status().is_server_error() {
-        response = feed::error_as_event_stream(response).await;
+        response = change_feed::error_as_event_stream(response).await;
     }
     if let Some(time_ms) = web.host.cluster_time_ms() {
-        response.headers_mut().insert(headers::TIME, time_ms.into());
+        response
+            .headers_mut()
+            .insert(headers::CLUSTER_TIME, time_ms.into());
     }
     headers::set(response.headers_mut(), headers::SITE, &web.host.site);
     origin.add_cors_headers(response.headers_mut());
@@ -336,6 +345,6 @@ async fn finalize_response(State(web): HttpState, request: Request, next: Next) 
         let value = HeaderValue::from_static(value);
         response.headers_mut().insert(name, value);
     }
-    proxy::disable_buffering(response.headers_mut());
+    reverse_proxy::disable_buffering(response.headers_mut());
     response
 }

@@ -12,7 +12,7 @@
 //! | `view` | JSON and text formats, shared with the command line |
 //! | `config` | `node.toml`, and the files that it names |
 //! | `os` | the clock, random bytes, the process |
-//! | `dev` | injected network faults |
+//! | `simulated_network` | injected network faults |
 //! | `memory` | the memory budget and its pools |
 //! | `access` | users, tokens, admission of connections |
 //! | `observe` | metrics, logs, events |
@@ -32,7 +32,6 @@
 pub mod access;
 mod boot;
 pub mod config;
-pub mod dev;
 mod disk;
 mod host;
 mod http;
@@ -42,6 +41,7 @@ pub mod observe;
 mod os;
 mod quic;
 mod redis;
+pub mod simulated_network;
 pub mod view;
 
 pub use self::{

@@ -2,4 +2,4 @@
 
 pub(crate) mod budget;
 pub(crate) mod pool;
-pub(crate) mod response_sizes;
+pub(crate) mod response_size_estimates;

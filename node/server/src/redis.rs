@@ -18,56 +18,56 @@
 //! | `scripts` | the compiled scripts, and their time limit |
 //! | `quotas` | the threads and the memory that scripts and transactions may take |
 //! | `caller` | the user of a command, and whether its client is still connected |
-//! | `fair_cache` | the cache of scripts or cursors, in which no user displaces the others |
-//! | `blocking_pops`, `wait_queues` | blocking pops, and the wait queues of their clients |
+//! | `per_user_lru` | the cache of scripts or cursors, in which no user displaces the others |
+//! | `blocking_pops`, `blocking_pop_waiters` | blocking pops, and the wait queues of their clients |
 //! | `key_queues` | runs one queue for each key in use, and sends its requests to the node |
 //! | `frontend` | the limits that all connections share |
 //! | `keyspace` | commands about several keys, or all |
 //! | `collections` | commands that read a range of a hash or set, in a sorted bucket |
 //! | `cursors` | the cursors of scans of such hashes and sets |
 //! | `pubsub` | the subscriptions of one connection |
-//! | `channels` | the subscriptions of the node; publishes messages, and limits the unread ones |
-//! | `contention` | lets the nodes take turns at a key that all of them write |
-//! | `broadcast` | the messages that `channels` and `contention` send to other nodes |
+//! | `pubsub_channels` | the subscriptions of the node; publishes messages, and limits the unread ones |
+//! | `contended_key_locks` | lets the nodes take turns at a key that all of them write |
+//! | `peer_broadcast` | the messages that `pubsub_channels` and `contended_key_locks` send to other nodes |
 //! | `broadcast_receiver` | receives the broadcasts of other nodes |
 //! | `server_commands` | commands about the server, such as `HELLO` and `CONFIG` |
 //! | `info`, `stats` | `INFO`, and the counters that it reports |
 //! | `command_info` | `COMMAND`: where the keys of each command are |
-//! | `topology` | the nodes, as clients for Redis Cluster and Sentinel ask for them |
+//! | `cluster_emulation` | the nodes, as clients for Redis Cluster and Sentinel ask for them |
 //! | `readiness` | whether this node is ready for clients now; closes their connections if it is not |
 
 mod authorization;
+mod blocking_pop_waiters;
 mod blocking_pops;
-mod broadcast;
 mod broadcast_receiver;
-mod caller;
-mod channels;
+mod caller_identity;
+mod cluster_emulation;
 mod collections;
 mod command_info;
 mod connection;
-mod contention;
-mod cursors;
+mod contended_key_locks;
 mod dispatch;
-mod exec;
-mod fair_cache;
-mod frontend;
 mod info;
-mod input;
 mod key_queues;
-mod keyspace;
-mod outbox;
+mod keyspace_commands;
+mod multi_exec;
+mod peer_broadcast;
+mod per_user_lru;
 mod pipeline_order;
 mod pubsub;
-mod quotas;
+mod pubsub_channels;
+mod read_ahead;
 mod readiness;
+mod reply_queue;
+mod scan_cursors;
+mod script_limits;
 mod scripts;
 mod server_commands;
 mod session;
+mod shared_state;
 mod slowlog;
 mod stats;
-mod topology;
 mod transaction;
-mod wait_queues;
 
 use std::sync::Arc;
 
@@ -77,9 +77,9 @@ use tokio::{
 };
 
 use self::connection::serve_connection;
-pub(super) use self::frontend::{RedisFrontend, RedisSettings};
+pub(super) use self::shared_state::{RedisFrontend, RedisSettings};
 use crate::{
-    access::{ConnectionHandle, Port, transport::Transport},
+    access::{ConnectionHandle, Port, plaintext_policy::TransportSecurity},
     net::listener::{HANDSHAKE_TIMEOUT, TLS_HANDSHAKE_BYTE},
     observe::audit,
 };
@@ -113,7 +113,7 @@ async fn negotiate_tls(
     let mut first = [0];
     let peeked = tokio::select! {
         biased;
-        () = frontend.until_closing() => return,
+        () = frontend.wait_for_close_signal() => return,
         () = handle.closing.cancelled() => return,
         peeked = stream.peek(&mut first) => peeked,
     };
@@ -127,7 +127,7 @@ async fn negotiate_tls(
             };
             match result {
                 Ok(Ok(stream)) => {
-                    serve_connection(frontend, stream, Transport::Tls, handle).await;
+                    serve_connection(frontend, stream, TransportSecurity::Tls, handle).await;
                 }
                 Ok(Err(error)) => tracing::debug!(%error, "redis connection rejected"),
                 Err(_) => {}

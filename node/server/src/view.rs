@@ -4,14 +4,14 @@
 //! `--output json` and HTTP print the view, so scripts need to know only one format, and a new field is added
 //! in one place. Views depend on neither axum nor the terminal; `cli` renders the tables.
 
-pub mod activity;
+pub(crate) mod bucket_size;
 pub mod cluster;
 pub mod data;
 pub mod error;
 pub mod health;
 pub mod ring;
-pub(crate) mod size;
-pub mod text;
+pub mod text_formats;
+pub mod top_and_slow;
 
 use serde::Serialize;
 use serde_json::{Value, value::RawValue};

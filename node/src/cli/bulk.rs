@@ -1,15 +1,15 @@
-//! The commands that read or write whole buckets: `import`, `export`, `feed`, `backup` and `restore`.
+//! The commands that read or write whole buckets: `import`, `export`, `change_feed`, `backup` and `restore`.
 
 mod backup;
 mod batcher;
-mod checkpoint;
+mod change_feed;
 mod export;
-mod feed;
 mod import;
 pub(super) mod progress;
+pub(super) mod progress_counters;
 pub(super) mod record;
+mod restore_marker;
 mod retry;
-pub(super) mod tally;
 mod write_batches;
 
 pub use self::backup::files_of_backup;
@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use quorate_client::Client;
 
-use crate::cli::{examples::examples, failure::Failure, terminal::output::Out};
+use crate::cli::{failure::Failure, help_examples::examples, terminal::output::Out};
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum BulkCommand {
@@ -46,7 +46,7 @@ pub(crate) enum BulkCommand {
         "feed orders --cursor-file orders.cursor",
         "feed orders --from-now --part 1/4",
     ]))]
-    Feed(feed::FeedArgs),
+    Feed(change_feed::FeedArgs),
     /// Back up buckets, or inspect an existing backup.
     #[command(after_help = examples(&[
         "backup monday",

@@ -3,11 +3,11 @@
 mod access;
 mod bucket;
 mod ca_rotation;
-mod check;
-mod finalize;
-mod index;
-mod ring;
+mod finalize_upgrade;
+mod ring_change;
 mod ring_show;
+mod safe_to_stop;
+mod secondary_index;
 mod status;
 
 use std::time::Duration;
@@ -16,7 +16,7 @@ use quorate_client::Client;
 use quorate_wire::RingRequest;
 
 use crate::cli::{
-    examples::examples, failure::Failure, maintenance::repair, terminal::output::Out,
+    failure::Failure, help_examples::examples, maintenance::repair, terminal::output::Out,
 };
 
 #[derive(Debug, clap::Subcommand)]
@@ -26,7 +26,7 @@ pub(crate) enum ClusterCommand {
     Bucket(bucket::BucketCommand),
     /// Create, list and drop secondary indexes.
     #[command(subcommand)]
-    Index(index::IndexCommand),
+    Index(secondary_index::IndexCommand),
     /// Grant users access to buckets, and revoke tokens and certificates.
     #[command(subcommand)]
     Access(access::AccessCommand),
@@ -55,7 +55,7 @@ pub(crate) enum HealthCommand {
         "cluster check --down n2,n3",
         "cluster check --down-site us",
     ]))]
-    Check(check::CheckArgs),
+    Check(safe_to_stop::CheckArgs),
     /// Complete a rolling upgrade, after every node runs the new release.
     ///
     /// This enables the features that need new formats. Afterwards no node can be rolled back. If the command
@@ -79,13 +79,13 @@ pub(crate) enum RingCommand {
     Show(ring_show::RingShowArgs),
     /// Stage a ring change, to review with `ring plan` and apply with `ring commit`.
     #[command(subcommand)]
-    Stage(ring::StageCommand),
+    Stage(ring_change::StageCommand),
     /// Show the effects and the cost of the staged changes.
     #[command(after_help = examples(&["ring plan"]))]
     Plan,
     /// Apply the staged changes that `ring plan` has shown.
     #[command(after_help = examples(&["ring commit DIGEST", "ring commit --force CLUSTER DIGEST"]))]
-    Commit(ring::CommitArgs),
+    Commit(ring_change::CommitArgs),
     /// Discard the staged changes.
     #[command(after_help = examples(&["ring unstage"]))]
     Unstage,
@@ -94,7 +94,7 @@ pub(crate) enum RingCommand {
     Abort,
     /// Show the progress of a ring change.
     #[command(after_help = examples(&["ring transfers --watch"]))]
-    Transfers(ring::TransfersArgs),
+    Transfers(ring_change::TransfersArgs),
     /// Show or set the minimum share of a busy node's time for rebuilds, rebalancing and hinted
     /// handoff.
     #[command(after_help = examples(&["ring transfer-share", "ring transfer-share 50"]))]
@@ -128,7 +128,7 @@ impl ClusterCommand {
             }
             Self::Cluster(HealthCommand::Check(check)) => check.run(client, out).await,
             Self::Cluster(HealthCommand::Finalize { yes }) => {
-                finalize::run(client, *yes, out).await
+                finalize_upgrade::run(client, *yes, out).await
             }
             Self::Cluster(HealthCommand::WaitConverged) => {
                 repair::wait_converged(client, timeout, out).await
@@ -149,13 +149,15 @@ impl RingCommand {
         match self {
             Self::Show(show) => show.run(client, out).await,
             Self::Stage(stage) => stage.run(client, out).await,
-            Self::Plan => ring::plan(client, out).await,
+            Self::Plan => ring_change::show_plan(client, out).await,
             Self::Commit(commit) => commit.run(client, out).await,
-            Self::Unstage => ring::cancel(client, RingRequest::Unstage, out).await,
-            Self::Abort => ring::cancel(client, RingRequest::Abort, out).await,
+            Self::Unstage => ring_change::unstage_or_abort(client, RingRequest::Unstage, out).await,
+            Self::Abort => ring_change::unstage_or_abort(client, RingRequest::Abort, out).await,
             Self::Transfers(transfers) => transfers.run(client, out).await,
-            Self::TransferShare { percent } => ring::transfer_share(client, *percent, out).await,
-            Self::Wait => ring::wait(client, timeout, out).await,
+            Self::TransferShare { percent } => {
+                ring_change::run_transfer_share(client, *percent, out).await
+            }
+            Self::Wait => ring_change::wait_until_stable(client, timeout, out).await,
             Self::Other(_) => Ok(()),
         }
     }

@@ -1,11 +1,11 @@
 //! The commands that read and write keys and items.
 
-mod explain;
+mod explain_key;
 mod key_args;
-mod last_context;
 pub(super) mod lock;
 mod query;
 mod read;
+mod saved_contexts;
 mod text_output;
 mod write;
 mod write_options;
@@ -13,13 +13,15 @@ mod write_options;
 use quorate_client::Client;
 
 use self::{
-    explain::ExplainArgs,
+    explain_key::ExplainArgs,
     lock::LockArgs,
     query::{FindArgs, ItemsArgs},
     read::{GetArgs, KeysArgs},
-    write::{AppendArgs, DeleteArgs, IncrementArgs, MemberArgs, PatchArgs, PutArgs, RenewArgs},
+    write::{
+        AppendArgs, DeleteArgs, IncrementArgs, PatchArgs, PutArgs, RenewTtlArgs, SetMemberArgs,
+    },
 };
-use crate::cli::{examples::examples, failure::Failure, terminal::output::Out};
+use crate::cli::{failure::Failure, help_examples::examples, terminal::output::Out};
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum DataCommand {
@@ -52,7 +54,7 @@ pub(crate) enum DataCommand {
     Delete(DeleteArgs),
     /// Give a value a new time to live.
     #[command(after_help = examples(&["renew default cart --ttl 30m"]))]
-    Renew(RenewArgs),
+    Renew(RenewTtlArgs),
     /// Add to a counter, or to a number in a strong bucket.
     #[command(alias = "incr")]
     #[command(after_help = examples(&["increment counters visits", "increment counters stock -5"]))]
@@ -62,10 +64,10 @@ pub(crate) enum DataCommand {
     Append(AppendArgs),
     /// Add a member to a set, in a sorted bucket.
     #[command(after_help = examples(&["add tags post1 rust"]))]
-    Add(MemberArgs),
+    Add(SetMemberArgs),
     /// Remove a member from a set.
     #[command(after_help = examples(&["remove tags post1 rust"]))]
-    Remove(MemberArgs),
+    Remove(SetMemberArgs),
     /// List, count or delete the items of a key, in the order of their sort keys.
     #[command(after_help = examples(&[
         "items orders anna --reverse --limit 20",
@@ -103,8 +105,8 @@ impl DataCommand {
             Self::Renew(renew) => renew.run(client, out).await.map(|()| 0),
             Self::Increment(increment) => increment.run(client, out).await.map(|()| 0),
             Self::Append(append) => append.run(client, out).await.map(|()| 0),
-            Self::Add(member) => member.add(client, out).await.map(|()| 0),
-            Self::Remove(member) => member.remove(client, out).await.map(|()| 0),
+            Self::Add(member) => member.add_set_member(client, out).await.map(|()| 0),
+            Self::Remove(member) => member.remove_set_member(client, out).await.map(|()| 0),
             Self::Items(items) => items.run(client, out).await.map(|()| 0),
             Self::Find(find) => find.run(client, out).await.map(|()| 0),
             Self::Lock(lock) => lock.run(client).await,

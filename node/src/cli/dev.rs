@@ -5,7 +5,7 @@
 //! nodes are not restarted. If the start fails, all new processes and files are removed.
 
 mod directory;
-mod network;
+mod network_partition;
 mod node;
 
 use std::{
@@ -20,22 +20,22 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use self::{
     directory::{DevDirectory, DevLock},
-    network::DevNetwork,
-    node::{DevNode, by_site},
+    network_partition::DevNetwork,
+    node::{DevNode, group_by_site},
 };
 use crate::cli::{
     dispatch::ClusterConnections,
     failure::Failure,
     help::manual,
-    nodes::dev_options::{DevArgs, DevCommand, node_number},
+    node_setup::dev_options::{DevArgs, DevCommand, parse_node_number},
     shell::{
         Shell,
-        complete::LineCompleter,
         prompt::{OnCtrlC, Prompt},
+        tab_completion::LineCompleter,
     },
     terminal::{
-        output::{OutputFormat, exit_if_pipe_closed, line, note},
-        quoting::{program, quote},
+        output::{OutputFormat, exit_if_pipe_closed, print_line, print_note},
+        quoting::{program_path, quote},
     },
 };
 
@@ -62,12 +62,12 @@ struct StartupRollback {
 impl StartupRollback {
     /// Kills the processes and removes the files. Ignores errors, because the original failure
     /// matters more.
-    fn undo(self) {
+    fn roll_back_startup(self) {
         for node in &self.started {
             let _ = node.terminate("KILL");
         }
-        if let Some(layout) = self.created_dir {
-            let _ = layout.remove();
+        if let Some(directory) = self.created_dir {
+            let _ = directory.remove();
         }
     }
 }
@@ -96,60 +96,60 @@ impl DevArgs {
                 };
                 print_result(format, &json!({ "stopped": stopped }), &text)
             }
-            Some(DevCommand::Add { site }) => self.add(site.as_deref(), format).await,
+            Some(DevCommand::Add { site }) => self.add_node(site.as_deref(), format).await,
             Some(DevCommand::Node { action, number }) => {
                 let node = DevNode::by_number(&self.dir, *number)?;
-                node.run_action(action).await?;
+                node.run_process_action(action).await?;
                 let json = json!({ "node": node.name, "done": action });
                 print_result(format, &json, &format!("{action} {}", node.name))
             }
             Some(DevCommand::Cut {
                 site: Some(site), ..
             }) => {
-                self.apply_network(&DevNetwork::cut_site(&self.dir, site)?, format)
+                self.apply_network_partition(&DevNetwork::cut_site(&self.dir, site)?, format)
                     .await
             }
             Some(DevCommand::Cut { numbers, .. }) => {
-                self.apply_network(&DevNetwork::cut(&self.dir, numbers)?, format)
+                self.apply_network_partition(&DevNetwork::cut(&self.dir, numbers)?, format)
                     .await
             }
             Some(DevCommand::Heal) => {
-                self.apply_network(&DevNetwork::healed(&self.dir)?, format)
+                self.apply_network_partition(&DevNetwork::fully_connected(&self.dir)?, format)
                     .await
             }
         }
     }
 
-    async fn apply_network(
+    async fn apply_network_partition(
         &self,
         network: &DevNetwork,
         format: OutputFormat,
     ) -> Result<(), Failure> {
-        network.apply().await?;
+        network.save_and_wait().await?;
         let json = json!({ "sides": network.names_by_side() });
-        print_result(format, &json, &self.describe(network))
+        print_result(format, &json, &self.describe_network_partition(network))
     }
 
-    fn describe(&self, network: &DevNetwork) -> String {
-        network.describe(&format!("{} dev heal{}", program(), self.dir_option()))
+    fn describe_network_partition(&self, network: &DevNetwork) -> String {
+        network.describe(&format!("{} dev heal{}", program_path(), self.dir_option()))
     }
 
-    async fn add(&self, site: Option<&str>, format: OutputFormat) -> Result<(), Failure> {
+    async fn add_node(&self, site: Option<&str>, format: OutputFormat) -> Result<(), Failure> {
         let _lock = DevLock::acquire(&self.dir)?;
-        let layout = DevDirectory::open(&self.dir)?;
-        let node = layout.add(site)?;
+        let directory = DevDirectory::open(&self.dir)?;
+        let node = directory.add_node(site)?;
         let started = async {
-            node.check_ports()?;
+            node.check_ports_free()?;
             // Put the new node on one side of any simulated network partition before it starts, or it
             // would bridge the sides.
-            DevNetwork::read(&self.dir)?.apply().await?;
+            DevNetwork::read(&self.dir)?.save_and_wait().await?;
             node.spawn()?;
             node.wait_ready().await
         };
         if let Err(failure) = started.await {
             // Ignore cleanup errors, and report the original failure.
             let _ = node.terminate("KILL");
-            let _ = layout.undo_add(&node);
+            let _ = directory.undo_add_node(&node);
             return Err(failure);
         }
         let name = &node.name;
@@ -164,7 +164,7 @@ impl DevArgs {
             "{name} has joined at {} and holds nothing yet\n  next      {program} ring stage join \
              {name}\n            {program} ring plan",
             node.quic,
-            program = program()
+            program = program_path()
         );
         print_result(format, &json, &text)
     }
@@ -174,23 +174,23 @@ impl DevArgs {
         connections: ClusterConnections,
         format: OutputFormat,
     ) -> Result<(), Failure> {
-        let mut signals = StopSignals::watch()?;
+        let mut signals = StopSignals::install_signal_handlers()?;
         let mut rollback = StartupRollback::default();
         // `biased` gives signals priority over the startup.
         let up = tokio::select! {
             biased;
-            () = signals.recv() => Err(Failure::usage("interrupted before the cluster was ready")),
+            () = signals.wait_for_signal() => Err(Failure::usage("interrupted before the cluster was ready")),
             up = self.start_nodes(&mut rollback) => up,
         };
         let cluster = match up {
             Ok(cluster) => cluster,
             Err(failure) => {
-                rollback.undo();
+                rollback.roll_back_startup();
                 return Err(failure);
             }
         };
         if let Some(warning) = quorate_server::config::build_info::UNOPTIMISED_WARNING {
-            note(&format!("warning: {warning}"));
+            print_note(&format!("warning: {warning}"));
         }
         let text = self.banner(format, &cluster)?;
         let written = io::stdout().write_all(text.as_bytes());
@@ -206,11 +206,11 @@ impl DevArgs {
         if self.detach {
             return Ok(());
         }
-        let prompted = self.prompt(connections, format, &mut signals).await;
+        let prompted = self.run_prompt(connections, format, &mut signals).await;
         if cluster.was_running {
-            let program = program();
+            let program = program_path();
             let at = self.dir_option();
-            note(&format!(
+            print_note(&format!(
                 "the nodes were already running and are left running; stop them with {program} \
                  dev stop{at}"
             ));
@@ -225,21 +225,24 @@ impl DevArgs {
         if !DevDirectory::exists(&self.dir) {
             rollback.created_dir = Some(DevDirectory::create(&self.dir, &self.shape)?);
         } else if self.fresh {
-            let shape = self.shape.with_defaults_from(&DevNode::all(&self.dir)?);
+            let topology = self
+                .shape
+                .with_defaults_from(&DevNode::read_all_nodes(&self.dir)?);
             stop_all(&self.dir)?;
             DevDirectory::open(&self.dir)?.remove()?;
-            rollback.created_dir = Some(DevDirectory::create(&self.dir, &shape)?);
+            rollback.created_dir = Some(DevDirectory::create(&self.dir, &topology)?);
         } else {
-            self.shape.check(&DevNode::all(&self.dir)?)?;
+            self.shape
+                .check_matches_existing(&DevNode::read_all_nodes(&self.dir)?)?;
         }
         let network = DevNetwork::read(&self.dir)?;
-        if network.is_cut() {
-            note(&self.describe(&network));
+        if network.is_partitioned() {
+            print_note(&self.describe_network_partition(&network));
         }
-        let nodes = DevNode::all(&self.dir)?;
+        let nodes = DevNode::read_all_nodes(&self.dir)?;
         let idle = || nodes.iter().filter(|node| node.pid().is_none());
         for node in idle() {
-            node.check_ports()?;
+            node.check_ports_free()?;
         }
         let idle: Vec<&DevNode> = idle().collect();
         let was_running = idle.len() < nodes.len();
@@ -269,8 +272,8 @@ impl DevArgs {
     fn banner(&self, format: OutputFormat, cluster: &ReadyCluster) -> Result<String, Failure> {
         let nodes = &cluster.nodes;
         let dir = &self.dir;
-        let token = DevDirectory::token(dir)?;
-        let sites = by_site(nodes);
+        let token = DevDirectory::read_or_create_token(dir)?;
+        let sites = group_by_site(nodes);
         if format == OutputFormat::Json {
             let nodes = nodes.iter().map(|node| {
                 let mut json = json!({
@@ -280,7 +283,8 @@ impl DevArgs {
                 });
                 if sites.len() > 1 {
                     json["site"] = json!(node.site);
-                    json["profile"] = json!(dir.join(DevDirectory::profile_of(&node.site)));
+                    json["profile"] =
+                        json!(dir.join(DevDirectory::site_profile_file_name(&node.site)));
                 }
                 json
             });
@@ -290,7 +294,7 @@ impl DevArgs {
             });
             return Ok(format!("{json}\n"));
         }
-        let program = program();
+        let program = program_path();
         let at = self.dir_option();
         let shown = quote(dir.as_os_str().as_encoded_bytes());
         let profile = match at.as_str() {
@@ -304,7 +308,7 @@ impl DevArgs {
         });
         let of_sites = sites.iter().filter(|_| sites.len() > 1).map(|(site, own)| {
             let names: Vec<&str> = own.iter().map(|node| node.name.as_str()).collect();
-            let file = DevDirectory::profile_of(site);
+            let file = DevDirectory::site_profile_file_name(site);
             format!(
                 "  site {site}: {}   --profile {shown}/{file}",
                 names.join(" ")
@@ -348,29 +352,29 @@ impl DevArgs {
     }
 
     /// Runs the commands typed at the prompt, until the input ends or a signal arrives.
-    async fn prompt(
+    async fn run_prompt(
         &self,
         mut connections: ClusterConnections,
         format: OutputFormat,
         signals: &mut StopSignals,
     ) -> Result<(), Failure> {
-        note(
+        print_note(
             "  :kill n2  :start n2  :pause n2  :resume n2  :cut n3  :heal  :quit   put, get, ... too",
         );
         connections.target.profile = Some(self.dir.join("client.toml"));
         let mut shell = Shell::new(connections, format);
-        let words = LineCompleter::new(manual::grammar(), PROMPT_COMMANDS);
-        let mut prompt = Prompt::start("dev> ", OnCtrlC::EndInput, words);
+        let completer = LineCompleter::new(manual::build_clap_command(), PROMPT_COMMANDS);
+        let mut prompt = Prompt::start("dev> ", OnCtrlC::EndInput, completer);
         let terminal = prompt.is_terminal();
         let commands = async {
-            while let Some(text) = prompt.next().await {
+            while let Some(text) = prompt.next_line().await {
                 let text = text.trim_ascii();
                 match text.strip_prefix(b":") {
                     Some(b"quit") => return,
                     Some(verb) => {
                         match run_prompt_command(&self.dir, &String::from_utf8_lossy(verb)).await {
-                            Ok(output) => note(&output),
-                            Err(failure) => note(&format!("error: {failure}")),
+                            Ok(output) => print_note(&output),
+                            Err(failure) => print_note(&format!("error: {failure}")),
                         }
                     }
                     None if matches!(text, b"exit" | b"quit") => return,
@@ -385,7 +389,7 @@ impl DevArgs {
         // `biased` gives signals priority over commands.
         tokio::select! {
             biased;
-            () = signals.recv() => {
+            () = signals.wait_for_signal() => {
                 if terminal {
                     // The line editor is still waiting for a key and cannot reset the terminal, so
                     // reset it with `stty`.
@@ -402,7 +406,7 @@ impl DevArgs {
 struct StopSignals([Signal; 3]);
 
 impl StopSignals {
-    fn watch() -> Result<Self, Failure> {
+    fn install_signal_handlers() -> Result<Self, Failure> {
         Ok(Self([
             signal(SignalKind::interrupt())?,
             signal(SignalKind::terminate())?,
@@ -410,7 +414,7 @@ impl StopSignals {
         ]))
     }
 
-    async fn recv(&mut self) {
+    async fn wait_for_signal(&mut self) {
         let [interrupt, terminate, hangup] = &mut self.0;
         tokio::select! {
             biased;
@@ -422,7 +426,7 @@ impl StopSignals {
 }
 
 fn stop_all(dir: &Path) -> Result<usize, Failure> {
-    let nodes = DevNode::all(dir)?;
+    let nodes = DevNode::read_all_nodes(dir)?;
     let running: Vec<&DevNode> = nodes.iter().filter(|node| node.request_stop()).collect();
     for node in &running {
         node.terminate("TERM")?;
@@ -434,9 +438,9 @@ fn stop_all(dir: &Path) -> Result<usize, Failure> {
 async fn run_prompt_command(dir: &Path, text: &str) -> Result<String, Failure> {
     let (action, nodes) = text.split_once(' ').unwrap_or((text, ""));
     let words = nodes.split([' ', ',']).filter(|word| !word.is_empty());
-    let numbers: Result<Vec<u16>, String> = words.map(node_number).collect();
+    let numbers: Result<Vec<u16>, String> = words.map(parse_node_number).collect();
     let network = match (action, &numbers.map_err(Failure::usage)?[..]) {
-        ("heal", []) => DevNetwork::healed(dir)?,
+        ("heal", []) => DevNetwork::fully_connected(dir)?,
         ("heal", _) => {
             return Err(Failure::usage(
                 ":heal takes no arguments; it heals all network partitions",
@@ -444,18 +448,20 @@ async fn run_prompt_command(dir: &Path, text: &str) -> Result<String, Failure> {
         }
         ("cut", numbers @ [_, ..]) => DevNetwork::cut(dir, numbers)?,
         (_, [number]) => {
-            DevNode::by_number(dir, *number)?.run_action(action).await?;
+            DevNode::by_number(dir, *number)?
+                .run_process_action(action)
+                .await?;
             return Ok("ok".to_owned());
         }
         _ => return Err(Failure::usage("name one node, for example :kill n2")),
     };
-    network.apply().await?;
+    network.save_and_wait().await?;
     Ok(network.describe(":heal"))
 }
 
 fn print_result(format: OutputFormat, json: &serde_json::Value, text: &str) -> Result<(), Failure> {
     match format {
-        OutputFormat::Json => line(&json.to_string()),
-        OutputFormat::Table => line(text),
+        OutputFormat::Json => print_line(&json.to_string()),
+        OutputFormat::Table => print_line(text),
     }
 }

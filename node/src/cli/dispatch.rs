@@ -10,9 +10,9 @@ use quorate_client::{Client, ConnectError, Error, Profile, ProfileError};
 use quorate_wire::{Cause, ErrorCode};
 
 use crate::cli::{
+    arguments::{Cli, Command},
     cluster::{ClusterCommand, HealthCommand},
     failure::Failure,
-    grammar::{Cli, Command},
     help::manual,
     terminal::{output::Out, quoting},
 };
@@ -65,7 +65,7 @@ impl ConnectTarget {
         };
         let mut profile = profile.map_err(|error| {
             let advice = if matches!(error, ProfileError::NotFound { .. }) {
-                let program = quoting::program();
+                let program = quoting::program_path();
                 format!(
                     ", or use --profile; `{program} dev` starts a local cluster and writes a \
                      profile"
@@ -131,7 +131,7 @@ impl ClusterConnections {
     }
 
     /// The connection to `target`, opened if necessary.
-    async fn client(&mut self, target: &ConnectTarget) -> Result<Client, Failure> {
+    async fn get_or_connect(&mut self, target: &ConnectTarget) -> Result<Client, Failure> {
         if let Some((_, client)) = self.clients.iter().find(|(known, _)| known == target) {
             return Ok(client.clone());
         }
@@ -147,28 +147,36 @@ impl ClusterConnections {
         out: &mut Out,
     ) -> Result<u8, Failure> {
         let target = self.target.clone();
-        self.execute_at(&target, command, out).await
+        self.execute_on_target(&target, command, out).await
     }
 
     /// Runs a command against `target` instead of the default target.
-    pub(crate) async fn execute_at(
+    pub(crate) async fn execute_on_target(
         &mut self,
         target: &ConnectTarget,
         command: &Command,
         out: &mut Out,
     ) -> Result<u8, Failure> {
-        if let Some(failure) = manual::unknown_command(command) {
+        if let Some(failure) = manual::unknown_command_error(command) {
             return Err(failure);
         }
         let timeout = target.timeout;
         let ended = match command {
-            Command::Data(command) => command.run(&self.client(target).await?, out).await,
-            Command::Bulk(command) => command.run(&self.client(target).await?, timeout, out).await,
+            Command::Data(command) => command.run(&self.get_or_connect(target).await?, out).await,
+            Command::Bulk(command) => {
+                command
+                    .run(&self.get_or_connect(target).await?, timeout, out)
+                    .await
+            }
             Command::Cluster(command) => {
-                command.run(&self.client(target).await?, timeout, out).await
+                command
+                    .run(&self.get_or_connect(target).await?, timeout, out)
+                    .await
             }
             Command::Maintenance(command) => {
-                command.run(&self.client(target).await?, timeout, out).await
+                command
+                    .run(&self.get_or_connect(target).await?, timeout, out)
+                    .await
             }
             Command::Node(_) | Command::Tool(_) | Command::Other(_) => Err(Failure::usage(
                 "this command is not available inside `quorate shell` or at the `dev` prompt",
@@ -189,7 +197,7 @@ fn with_status_advice(mut failure: Failure, command: &Command) -> Failure {
     );
     let is_explained = matches!(failure.cause, Some(Cause::NoMajority | Cause::BulkLoad));
     if failure.code == ErrorCode::Unavailable && !is_explained && !status {
-        let program = quoting::program();
+        let program = quoting::program_path();
         failure.advice = Some(format!(
             "`{program} cluster status` shows which nodes are up"
         ));

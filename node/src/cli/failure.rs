@@ -60,7 +60,7 @@ impl From<ErrorBody> for Failure {
     fn from(body: ErrorBody) -> Self {
         Self {
             code: body.code,
-            details: view::error::details(&body),
+            details: view::error::error_details_json(&body),
             message: body.message,
             cause: body.cause,
             problem: body.problem,

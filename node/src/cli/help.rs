@@ -1,4 +1,4 @@
 //! Help texts, man pages and shell completions.
 
-mod groups;
+mod command_groups;
 pub(super) mod manual;

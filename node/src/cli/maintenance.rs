@@ -1,6 +1,6 @@
 //! The commands that check and repair stored data, diagnose problems, and prepare a node for a restart.
 
-mod accept_loss;
+mod accept_data_loss;
 mod compact;
 mod drain;
 mod hints;
@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use quorate_client::Client;
 
-use crate::cli::{examples::examples, failure::Failure, terminal::output::Out};
+use crate::cli::{failure::Failure, help_examples::examples, terminal::output::Out};
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum MaintenanceCommand {
@@ -53,7 +53,7 @@ pub(crate) enum MaintenanceCommand {
     Salvage(salvage::SalvageArgs),
     /// Accept the loss of corrupt records that no replica can restore.
     #[command(after_help = examples(&["accept-loss n2", "accept-loss n2 --yes"]))]
-    AcceptLoss(accept_loss::AcceptLossArgs),
+    AcceptLoss(accept_data_loss::AcceptLossArgs),
 }
 
 impl MaintenanceCommand {

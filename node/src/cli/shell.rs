@@ -4,8 +4,8 @@
 //! it, and prints exactly one line of JSON per command, in order. The line contains the command's result or
 //! error, and the field `exit`. Streamed output is collected into one list of items.
 
-pub(super) mod complete;
 pub(super) mod prompt;
+pub(super) mod tab_completion;
 
 use std::collections::BTreeMap;
 
@@ -14,18 +14,18 @@ use quorate_server::view::json_text;
 use serde_json::{json, value::RawValue};
 
 use self::{
-    complete::LineCompleter,
     prompt::{OnCtrlC, Prompt},
+    tab_completion::LineCompleter,
 };
 use crate::cli::{
+    arguments::{Cli, Command},
     bulk::BulkCommand,
     data::DataCommand,
     dispatch::{ClusterConnections, ConnectTarget},
     failure::Failure,
-    grammar::{Cli, Command},
     help::manual,
     terminal::{
-        output::{Out, OutputFormat, line, note, print_failure},
+        output::{Out, OutputFormat, print_failure, print_line, print_note},
         quoting,
     },
 };
@@ -36,18 +36,21 @@ pub(crate) async fn run(
     format: OutputFormat,
 ) -> Result<(), Failure> {
     let mut shell = Shell::new(connections, format);
-    let completer = LineCompleter::new(manual::grammar(), &[("exit", &[]), ("quit", &[])]);
+    let completer = LineCompleter::new(
+        manual::build_clap_command(),
+        &[("exit", &[]), ("quit", &[])],
+    );
     let mut prompt = Prompt::start("quorate> ", OnCtrlC::ClearLine, completer);
     if prompt.is_terminal() {
-        note(
+        print_note(
             "type any command without the leading `quorate`; use Tab to complete, `help` to list \
              commands and `exit` to quit",
         );
     }
-    while let Some(text) = prompt.next().await {
+    while let Some(text) = prompt.next_line().await {
         if !prompt.is_terminal() {
             if let Some(response) = shell.run_scripted(&text).await {
-                line(response.get())?;
+                print_line(response.get())?;
             }
         } else if matches!(text.trim_ascii(), b"exit" | b"quit") {
             break;
@@ -55,7 +58,7 @@ pub(crate) async fn run(
             // Biased: Ctrl-C interrupts the running command, not the shell.
             tokio::select! {
                 biased;
-                _ = tokio::signal::ctrl_c() => note("interrupted"),
+                _ = tokio::signal::ctrl_c() => print_note("interrupted"),
                 () = shell.run_interactive(&text) => {}
             }
         }
@@ -94,7 +97,7 @@ fn reads_stdin(command: &Command) -> bool {
 impl Shell {
     pub(crate) fn new(connections: ClusterConnections, format: OutputFormat) -> Self {
         Self {
-            grammar: manual::grammar().no_binary_name(true),
+            grammar: manual::build_clap_command().no_binary_name(true),
             connections,
             format,
         }
@@ -110,7 +113,7 @@ impl Shell {
                 let target = &parsed.target;
                 let run = self
                     .connections
-                    .execute_at(target, &parsed.command, &mut out);
+                    .execute_on_target(target, &parsed.command, &mut out);
                 Box::pin(run).await.map(|exit| (out.into_captured(), exit))
             }
             Err(failure) => Err(failure),
@@ -127,13 +130,13 @@ impl Shell {
     pub(crate) async fn run_interactive(&mut self, text: &[u8]) {
         let (result, format) = match self.parse(text) {
             Ok(ShellLine::Empty) => return,
-            Ok(ShellLine::Help(help)) => (line(&help), self.format),
+            Ok(ShellLine::Help(help)) => (print_line(&help), self.format),
             Ok(ShellLine::Run(parsed)) => {
                 let mut out = Out::stdout(parsed.format);
                 let target = &parsed.target;
                 let run = self
                     .connections
-                    .execute_at(target, &parsed.command, &mut out);
+                    .execute_on_target(target, &parsed.command, &mut out);
                 (Box::pin(run).await.map(drop), parsed.format)
             }
             Err(failure) => (Err(failure), self.format),
@@ -144,22 +147,24 @@ impl Shell {
     }
 
     fn parse(&mut self, text: &[u8]) -> Result<ShellLine, Failure> {
-        let words = quoting::split(text);
+        let words = quoting::split_words(text);
         let words = words.ok_or_else(|| Failure::usage("a quote is not closed"))?;
         let words = match &words[..] {
             [] => return Ok(ShellLine::Empty),
-            [first, rest @ ..] if quoting::is_program(first) => rest,
+            [first, rest @ ..] if quoting::is_program_name(first) => rest,
             all => all,
         };
         let matches = match self.grammar.try_get_matches_from_mut(words) {
             Ok(matches) => matches,
             Err(error) if error.use_stderr() => {
-                return Err(crate::cli::terminal::output::bad_arguments(&error));
+                return Err(crate::cli::terminal::output::usage_failure_from_clap(
+                    &error,
+                ));
             }
             Err(help) => return Ok(ShellLine::Help(help.to_string())),
         };
         let cli = Cli::from_arg_matches(&matches)
-            .map_err(|error| crate::cli::terminal::output::bad_arguments(&error))?;
+            .map_err(|error| crate::cli::terminal::output::usage_failure_from_clap(&error))?;
         if reads_stdin(&cli.command) {
             let message = "the shell reads its commands from stdin, so `-` cannot be used here; \
                 specify a file name";

@@ -28,7 +28,7 @@ use quorate_core::{
     model::key::successor,
     storage::{BucketId, RecordKey, Table, Write},
 };
-use quorate_store::{DiskEngine, DiskOptions, DiskReader, Engine as _, Persist, ScanBounds};
+use quorate_store::{DiskEngine, DiskOptions, DiskReader, Engine as _, ScanBounds, SyncMode};
 use rand::Rng as _;
 use rand_pcg::Pcg64Mcg;
 
@@ -78,10 +78,10 @@ fn many_tables_trial(options: DiskOptions, count: u64) -> TrialResult {
     let mut random = Pcg64Mcg::new(1);
     engine.commit(
         &random_puts(&mut random, count * TINY_TABLE_RECORDS, 1, 2_048),
-        Persist::Now,
+        SyncMode::Now,
     )?;
-    reader.compact(1);
-    while reader.compaction().completed_request == 0 {
+    reader.request_compaction(1);
+    while reader.compaction_progress().completed_request == 0 {
         thread::sleep(Duration::from_millis(50));
     }
     let began = Instant::now();
@@ -133,7 +133,10 @@ fn many_buckets_trial(options: DiskOptions, count: u64) -> TrialResult {
     let (mut engine, _) = DiskEngine::open(dir.path(), options)?;
     let mut random = Pcg64Mcg::new(1);
     for _ in 0..200 {
-        engine.commit(&random_puts(&mut random, 1_000, count, 200), Persist::Later)?;
+        engine.commit(
+            &random_puts(&mut random, 1_000, count, 200),
+            SyncMode::Later,
+        )?;
     }
     for (only, items_max) in [(None, 256), (None, 4_096), (Some(BucketId(0)), 256)] {
         let bounds = ScanBounds {
@@ -174,7 +177,7 @@ fn write_and_read(
             let mut worst = WallAndCpuTime::default();
             // Making a batch is timed too, because it may wait for the same locks.
             while let (Some(done), took) =
-                timed(|| Some(engine.commit(&batches.next()?, Persist::Later)))
+                timed(|| Some(engine.commit(&batches.next()?, SyncMode::Later)))
             {
                 done?;
                 worst = worst.longest(took);
@@ -184,7 +187,7 @@ fn write_and_read(
         let mut read = WallAndCpuTime::default();
         let mut random = Pcg64Mcg::new(7);
         while !writer.is_finished() {
-            let key = RecordKey::first(random.next_u64()).store_key();
+            let key = RecordKey::token_lower_bound(random.next_u64()).store_key();
             let (found, took) = timed(|| reader.get(Table::Objects, &key));
             found?;
             read = read.longest(took);

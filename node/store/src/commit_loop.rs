@@ -13,7 +13,7 @@ use std::{
 
 use crate::{
     engine::{CommitError, Engine},
-    worker::{CommitWorker, Durability, GROUP_BYTES_MAX, GROUP_COMMANDS_MAX},
+    group_commit::{CommitWorker, Durability, GROUP_BYTES_MAX, GROUP_COMMANDS_MAX},
 };
 
 /// Maximum time between two syncs of the commit marker, the file with the last durable commit's number.
@@ -51,7 +51,7 @@ pub fn run<E: Engine>(
         match received {
             Ok(first) => {
                 waiting.extend(first.into_iter().chain(commands.try_iter().flatten()));
-                let count = group_len(&waiting);
+                let count = next_commit_group_len(&waiting);
                 if !dirty {
                     flushed_at = Instant::now();
                     dirty = true;
@@ -70,11 +70,11 @@ pub fn run<E: Engine>(
 }
 
 /// Returns how many of the waiting commands go into the next group commit.
-fn group_len(waiting: &VecDeque<Command>) -> usize {
+fn next_commit_group_len(waiting: &VecDeque<Command>) -> usize {
     let mut bytes = 0;
     let has_capacity = |command: &&Command| {
         let before = bytes;
-        bytes += command.bytes();
+        bytes += command.size_bytes();
         before < GROUP_BYTES_MAX
     };
     waiting
@@ -124,7 +124,7 @@ mod tests {
         );
         let io_ids = groups.iter().flatten().map(|done| done.io_id().0);
         assert!(io_ids.eq(0..9_000));
-        assert_eq!(worker.engine().unsynced(), 0);
+        assert_eq!(worker.engine().unsynced_commit_count(), 0);
     }
 
     #[test]

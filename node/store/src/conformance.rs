@@ -9,19 +9,20 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use quorate_core::{
     model::versions::{
-        ApplyOutcome, Context, DotAllocator, OpId, RetryStatus, VersionWrite, coordinate,
+        ApplyOutcome, Context, DotAllocator, OpId, RetryStatus, VersionWrite, apply_client_write,
     },
     storage::{
-        BucketId, Command, Completion, IoId, RecordKey, Table, Unreadable, Write, chunks,
+        BucketId, Command, Completion, IoId, RecordKey, Table, Unreadable, Write,
         format::{self, Record},
+        record_chunks,
     },
 };
 
 use crate::{
-    engine::{CommitError, Engine, Persist, ScanBounds, StorePage},
+    engine::{CommitError, Engine, ScanBounds, StoreScanPage, SyncMode},
+    group_commit::{CommitWorker, Durability},
     memory::MemoryEngine,
     options::EngineKind,
-    worker::{CommitWorker, Durability},
 };
 
 /// An engine that can be stopped and started.
@@ -40,7 +41,7 @@ impl EngineUnderTest for MemoryFixture {
     }
 
     fn reopen(&mut self) {
-        self.0.kill();
+        self.0.simulate_process_kill();
         let opened = self.0.reopen();
         assert_eq!(opened.lost_writes, None);
     }
@@ -83,30 +84,35 @@ impl EngineUnderTest for DiskFixture {
     }
 }
 
-fn bytes(text: &str) -> Bytes {
+fn text_to_bytes(text: &str) -> Bytes {
     Bytes::copy_from_slice(text.as_bytes())
 }
 
-fn put(table: Table, key: &str, value: &str) -> Write {
+fn put_op(table: Table, key: &str, value: &str) -> Write {
     Write::Put {
         table,
-        key: bytes(key),
-        value: bytes(value),
+        key: text_to_bytes(key),
+        value: text_to_bytes(value),
     }
 }
 
-fn delete(table: Table, key: &str) -> Write {
+fn delete_op(table: Table, key: &str) -> Write {
     Write::Delete {
         table,
-        key: bytes(key),
+        key: text_to_bytes(key),
     }
 }
 
-fn bounds(start: &str, end: &str, items_max: usize, bytes_max: usize) -> ScanBounds {
-    ScanBounds::new(bytes(start), bytes(end), items_max, bytes_max)
+fn scan_bounds(start: &str, end: &str, items_max: usize, bytes_max: usize) -> ScanBounds {
+    ScanBounds::new(
+        text_to_bytes(start),
+        text_to_bytes(end),
+        items_max,
+        bytes_max,
+    )
 }
 
-fn keys(page: &StorePage) -> Vec<&str> {
+fn page_keys(page: &StoreScanPage) -> Vec<&str> {
     page.items
         .iter()
         .map(|(key, _)| std::str::from_utf8(key).unwrap())
@@ -114,19 +120,22 @@ fn keys(page: &StorePage) -> Vec<&str> {
 }
 
 fn committed_writes_survive_kill(subject: &mut dyn EngineUnderTest) {
-    for (round, persist) in [Persist::Now, Persist::Later].into_iter().enumerate() {
+    for (round, persist) in [SyncMode::Now, SyncMode::Later].into_iter().enumerate() {
         let key = format!("key{round}");
-        let writes = [put(Table::Objects, &key, "a"), put(Table::Meta, &key, "b")];
+        let writes = [
+            put_op(Table::Objects, &key, "a"),
+            put_op(Table::Meta, &key, "b"),
+        ];
         subject.engine().commit(&writes, persist).unwrap();
         for _ in 0..2 {
             let engine = subject.engine();
             assert_eq!(
                 engine.get(Table::Objects, key.as_bytes()),
-                Ok(Some(bytes("a")))
+                Ok(Some(text_to_bytes("a")))
             );
             assert_eq!(
                 engine.get(Table::Meta, key.as_bytes()),
-                Ok(Some(bytes("b")))
+                Ok(Some(text_to_bytes("b")))
             );
             subject.reopen();
         }
@@ -136,34 +145,40 @@ fn committed_writes_survive_kill(subject: &mut dyn EngineUnderTest) {
 fn tables_are_isolated(subject: &mut dyn EngineUnderTest) {
     let engine = subject.engine();
     engine
-        .commit(&[put(Table::Objects, "key", "a")], Persist::Now)
+        .commit(&[put_op(Table::Objects, "key", "a")], SyncMode::Now)
         .unwrap();
     assert_eq!(engine.get(Table::Meta, b"key"), Ok(None));
     assert_eq!(
         engine.scan(Table::Meta, &ScanBounds::whole_table()),
-        Ok(StorePage::default())
+        Ok(StoreScanPage::default())
     );
     engine
-        .commit(&[delete(Table::Meta, "key")], Persist::Now)
+        .commit(&[delete_op(Table::Meta, "key")], SyncMode::Now)
         .unwrap();
-    assert_eq!(engine.get(Table::Objects, b"key"), Ok(Some(bytes("a"))));
+    assert_eq!(
+        engine.get(Table::Objects, b"key"),
+        Ok(Some(text_to_bytes("a")))
+    );
 }
 
 fn last_write_of_key_in_batch_wins(subject: &mut dyn EngineUnderTest) {
     let writes = [
-        put(Table::Objects, "a", "1"),
-        delete(Table::Objects, "a"),
-        put(Table::Objects, "b", "1"),
-        put(Table::Objects, "b", "2"),
-        put(Table::Objects, "c", "1"),
-        delete(Table::Objects, "c"),
-        put(Table::Objects, "c", ""),
+        put_op(Table::Objects, "a", "1"),
+        delete_op(Table::Objects, "a"),
+        put_op(Table::Objects, "b", "1"),
+        put_op(Table::Objects, "b", "2"),
+        put_op(Table::Objects, "c", "1"),
+        delete_op(Table::Objects, "c"),
+        put_op(Table::Objects, "c", ""),
     ];
-    subject.engine().commit(&writes, Persist::Now).unwrap();
+    subject.engine().commit(&writes, SyncMode::Now).unwrap();
     for _ in 0..2 {
         let engine = subject.engine();
         assert_eq!(engine.get(Table::Objects, b"a"), Ok(None));
-        assert_eq!(engine.get(Table::Objects, b"b"), Ok(Some(bytes("2"))));
+        assert_eq!(
+            engine.get(Table::Objects, b"b"),
+            Ok(Some(text_to_bytes("2")))
+        );
         assert_eq!(engine.get(Table::Objects, b"c"), Ok(Some(Bytes::new())));
         subject.reopen();
     }
@@ -171,49 +186,55 @@ fn last_write_of_key_in_batch_wins(subject: &mut dyn EngineUnderTest) {
 
 fn scans_are_ordered_and_respect_bounds(subject: &mut dyn EngineUnderTest) {
     let engine = subject.engine();
-    let writes = ["b", "a", "ab", "c", "\u{7f}", "aa"].map(|key| put(Table::Objects, key, "12"));
-    engine.commit(&writes, Persist::Now).unwrap();
+    let writes = ["b", "a", "ab", "c", "\u{7f}", "aa"].map(|key| put_op(Table::Objects, key, "12"));
+    engine.commit(&writes, SyncMode::Now).unwrap();
     let scan = |bounds| engine.scan(Table::Objects, &bounds).unwrap();
     let all = scan(ScanBounds::whole_table());
     assert_eq!(
-        (keys(&all), all.more),
+        (page_keys(&all), all.more),
         (vec!["a", "aa", "ab", "b", "c", "\u{7f}"], false)
     );
-    let part = scan(bounds("aa", "c", usize::MAX, usize::MAX));
-    assert_eq!((keys(&part), part.more), (vec!["aa", "ab", "b"], false));
-    let two = scan(bounds("aa", "", 2, usize::MAX));
-    assert_eq!((keys(&two), two.more), (vec!["aa", "ab"], true));
-    let exact = scan(bounds("aa", "c", 3, usize::MAX));
-    assert_eq!((keys(&exact), exact.more), (vec!["aa", "ab", "b"], false));
-    let small = scan(bounds("", "", usize::MAX, 4));
-    assert_eq!((keys(&small), small.more), (vec!["a", "aa"], true));
-    let one = scan(bounds("", "", usize::MAX, 1));
-    assert_eq!(keys(&one), ["a"], "one item always fits");
+    let part = scan(scan_bounds("aa", "c", usize::MAX, usize::MAX));
+    assert_eq!(
+        (page_keys(&part), part.more),
+        (vec!["aa", "ab", "b"], false)
+    );
+    let two = scan(scan_bounds("aa", "", 2, usize::MAX));
+    assert_eq!((page_keys(&two), two.more), (vec!["aa", "ab"], true));
+    let exact = scan(scan_bounds("aa", "c", 3, usize::MAX));
+    assert_eq!(
+        (page_keys(&exact), exact.more),
+        (vec!["aa", "ab", "b"], false)
+    );
+    let small = scan(scan_bounds("", "", usize::MAX, 4));
+    assert_eq!((page_keys(&small), small.more), (vec!["a", "aa"], true));
+    let one = scan(scan_bounds("", "", usize::MAX, 1));
+    assert_eq!(page_keys(&one), ["a"], "one item always fits");
     for empty in [
-        bounds("c", "a", 9, 9),
-        bounds("a", "a", 9, 9),
-        bounds("", "", 0, 9),
+        scan_bounds("c", "a", 9, 9),
+        scan_bounds("a", "a", 9, 9),
+        scan_bounds("", "", 0, 9),
     ] {
-        assert_eq!(scan(empty), StorePage::default());
+        assert_eq!(scan(empty), StoreScanPage::default());
     }
 }
 
 fn deletes_survive_kill(subject: &mut dyn EngineUnderTest) {
     subject
         .engine()
-        .commit(&[put(Table::Objects, "key", "a")], Persist::Now)
+        .commit(&[put_op(Table::Objects, "key", "a")], SyncMode::Now)
         .unwrap();
     let gone = [
-        delete(Table::Objects, "key"),
-        delete(Table::Objects, "never was"),
+        delete_op(Table::Objects, "key"),
+        delete_op(Table::Objects, "never was"),
     ];
-    subject.engine().commit(&gone, Persist::Now).unwrap();
+    subject.engine().commit(&gone, SyncMode::Now).unwrap();
     for _ in 0..2 {
         assert_eq!(subject.engine().get(Table::Objects, b"key"), Ok(None));
         let page = subject
             .engine()
             .scan(Table::Objects, &ScanBounds::whole_table());
-        assert_eq!(page, Ok(StorePage::default()));
+        assert_eq!(page, Ok(StoreScanPage::default()));
         subject.reopen();
     }
 }
@@ -228,7 +249,7 @@ fn large_keys_and_values_round_trip(subject: &mut dyn EngineUnderTest) {
         key: key.clone(),
         value: value.clone(),
     };
-    subject.engine().commit(&[write], Persist::Now).unwrap();
+    subject.engine().commit(&[write], SyncMode::Now).unwrap();
     for _ in 0..2 {
         assert_eq!(
             subject.engine().get(Table::Objects, &key),
@@ -250,11 +271,11 @@ fn worker_commits_group_once_and_propagates_failure(subject: &mut dyn EngineUnde
         background: false,
         io_id: IoId(io_id),
         table: Table::Objects,
-        key: bytes("key"),
+        key: text_to_bytes("key"),
     };
     let write = |io_id, value| Command::Write {
         io_id: IoId(io_id),
-        writes: vec![put(Table::Objects, "key", value)],
+        writes: vec![put_op(Table::Objects, "key", value)],
     };
     let done = worker.execute([write(1, "a"), read(2), write(3, "b")]);
     let expected = [
@@ -264,7 +285,7 @@ fn worker_commits_group_once_and_propagates_failure(subject: &mut dyn EngineUnde
         },
         Completion::Read {
             io_id: IoId(2),
-            value: Ok(Some(bytes("b"))),
+            value: Ok(Some(text_to_bytes("b"))),
         },
         Completion::Written {
             io_id: IoId(3),
@@ -290,14 +311,14 @@ struct FailingEngine<'a> {
 
 impl Engine for FailingEngine<'_> {
     fn get(&self, _: Table, _: &[u8]) -> Result<Option<Bytes>, Unreadable> {
-        Ok(Some(bytes("b")))
+        Ok(Some(text_to_bytes("b")))
     }
 
-    fn scan(&self, _: Table, _: &ScanBounds) -> Result<StorePage, Unreadable> {
-        Ok(StorePage::default())
+    fn scan(&self, _: Table, _: &ScanBounds) -> Result<StoreScanPage, Unreadable> {
+        Ok(StoreScanPage::default())
     }
 
-    fn commit(&mut self, writes: &[Write], persist: Persist) -> Result<(), CommitError> {
+    fn commit(&mut self, writes: &[Write], persist: SyncMode) -> Result<(), CommitError> {
         let Some(left) = self.commits.checked_sub(1) else {
             return Err(CommitError::Failed("no more".into()));
         };
@@ -332,36 +353,47 @@ fn get_and_scan_reassemble_chunked_records(subject: &mut dyn EngineUnderTest) {
         content_type: None,
     };
     let mut dot_allocator = DotAllocator::new(quorate_ring::NodeUuid::new(1), 1, 9);
-    let ApplyOutcome::NewVersion { version_set, .. } = coordinate(None, &mut dot_allocator, write)
+    let ApplyOutcome::NewVersion { version_set, .. } =
+        apply_client_write(None, &mut dot_allocator, write)
     else {
         panic!("a first write is applied");
     };
-    let record = format::encode(&RecordKey::first(0), &Record::of(version_set));
+    let record = format::encode(
+        &RecordKey::token_lower_bound(0),
+        &Record::from_version_set(version_set),
+    );
     let engine = subject.engine();
     for key in ["a", "b"] {
-        let writes = chunks::record_writes(bytes(key), Some(&record), [&[][..]].into_iter());
-        engine.commit(&writes, Persist::Now).unwrap();
+        let writes = record_chunks::store_writes_for_record(
+            text_to_bytes(key),
+            Some(&record),
+            [&[][..]].into_iter(),
+        );
+        engine.commit(&writes, SyncMode::Now).unwrap();
     }
     assert_eq!(engine.get(Table::Objects, b"a"), Ok(Some(record.clone())));
     let page = engine
-        .scan(Table::Objects, &bounds("", "", 9, 50_000))
+        .scan(Table::Objects, &scan_bounds("", "", 9, 50_000))
         .unwrap();
     assert_eq!(
         (page.items, page.more),
-        (vec![(bytes("a"), record.clone())], true)
+        (vec![(text_to_bytes("a"), record.clone())], true)
     );
 
     let table = Table::Chunks;
-    let key = chunks::keys(b"a", &record).next().unwrap();
+    let key = record_chunks::chunk_keys(b"a", &record).next().unwrap();
     engine
-        .commit(&[Write::Delete { table, key }], Persist::Now)
+        .commit(&[Write::Delete { table, key }], SyncMode::Now)
         .unwrap();
     let head = engine.get(Table::Objects, b"a").unwrap().unwrap();
     assert!(head.len() < 200 && record.starts_with(&head));
     let page = engine
         .scan(Table::Objects, &ScanBounds::whole_table())
         .unwrap();
-    assert_eq!(page.items, [(bytes("a"), head), (bytes("b"), record)]);
+    assert_eq!(
+        page.items,
+        [(text_to_bytes("a"), head), (text_to_bytes("b"), record)]
+    );
 }
 
 macro_rules! conformance {
@@ -392,7 +424,7 @@ conformance! {
 
 #[derive(Clone, Debug)]
 enum EngineOp {
-    Commit(Vec<Write>, Persist),
+    Commit(Vec<Write>, SyncMode),
     Flush,
     Read(Table, Bytes),
     Scan(Table, ScanBounds),
@@ -432,7 +464,7 @@ fn any_write() -> impl Strategy<Value = Write> {
     ]
 }
 
-fn any_step() -> impl Strategy<Value = EngineOp> {
+fn any_engine_op() -> impl Strategy<Value = EngineOp> {
     let end = prop_oneof![Just(Bytes::new()), any_key()];
     let start = prop_oneof![Just(Bytes::new()), any_key()];
     let only = proptest::option::weighted(0.3, any_bucket());
@@ -444,7 +476,7 @@ fn any_step() -> impl Strategy<Value = EngineOp> {
             ..ScanBounds::new(start, end, items_max, bytes_max)
         },
     );
-    let persist = prop_oneof![Just(Persist::Now), Just(Persist::Later)];
+    let persist = prop_oneof![Just(SyncMode::Now), Just(SyncMode::Later)];
     prop_oneof![
         10 => (proptest::collection::vec(any_write(), 1..6), persist)
             .prop_map(|(writes, persist)| EngineOp::Commit(writes, persist)),
@@ -456,7 +488,7 @@ fn any_step() -> impl Strategy<Value = EngineOp> {
 }
 
 /// Performs a step and returns everything that can be observed of it.
-fn perform(subject: &mut dyn EngineUnderTest, step: &EngineOp) -> String {
+fn apply_engine_op(subject: &mut dyn EngineUnderTest, step: &EngineOp) -> String {
     let engine = subject.engine();
     match step {
         EngineOp::Commit(writes, persist) => format!("{:?}", engine.commit(writes, *persist)),
@@ -476,12 +508,12 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
     #[test]
-    fn disk_engines_match_memory_engine(steps in proptest::collection::vec(any_step(), 1..60)) {
+    fn disk_engines_match_memory_engine(steps in proptest::collection::vec(any_engine_op(), 1..60)) {
         for kind in EngineKind::ALL.into_iter().filter(|kind| kind.is_compiled_in()) {
             let mut memory = MemoryFixture::default();
             let mut disk = DiskFixture::new(kind);
             for step in steps.iter().chain([&EngineOp::Reopen]) {
-                prop_assert_eq!(perform(&mut memory, step), perform(&mut disk, step), "{}: {:?}", kind, step);
+                prop_assert_eq!(apply_engine_op(&mut memory, step), apply_engine_op(&mut disk, step), "{}: {:?}", kind, step);
             }
         }
     }
@@ -492,7 +524,7 @@ proptest! {
     /// never loses a synced one.
     #[test]
     fn crash_keeps_prefix_of_whole_commits(
-        steps in proptest::collection::vec(any_step(), 1..40),
+        steps in proptest::collection::vec(any_engine_op(), 1..40),
         seed: u64,
     ) {
         let mut engine = MemoryEngine::new();
@@ -501,16 +533,16 @@ proptest! {
         };
         let mut allowed = vec![page(&engine)];
         for step in &steps {
-            perform(&mut BorrowedEngine(&mut engine), step);
+            apply_engine_op(&mut BorrowedEngine(&mut engine), step);
             match step {
-                EngineOp::Commit(_, Persist::Later) => {}
-                EngineOp::Commit(_, Persist::Now) | EngineOp::Flush => allowed.clear(),
+                EngineOp::Commit(_, SyncMode::Later) => {}
+                EngineOp::Commit(_, SyncMode::Now) | EngineOp::Flush => allowed.clear(),
                 EngineOp::Read(..) | EngineOp::Scan(..) | EngineOp::Reopen => continue,
             }
             allowed.push(page(&engine));
         }
         let mut rng = rand_pcg::Pcg64Mcg::new(u128::from(seed));
-        engine.crash(&mut rng);
+        engine.simulate_power_cut(&mut rng);
         prop_assert_eq!(engine.reopen().lost_writes, None);
         prop_assert!(allowed.contains(&page(&engine)));
     }

@@ -13,38 +13,38 @@
 //! after it, so its panic hook should abort. Install that hook after [`DiskEngine::open`], which
 //! catches a panic during opening and quarantines the engine.
 
-pub(crate) mod adapter;
 pub(crate) mod bad_sectors;
 pub(crate) mod block_loss;
-mod bucket_merge;
+mod cross_bucket_scan;
+pub(crate) mod deleted_wal_detector;
+pub(crate) mod engine_adapter;
 pub(crate) mod key_layout;
 pub(crate) mod lifecycle;
 pub(crate) mod maintenance;
-mod meta_copy;
+mod metadata_backup;
 mod reader;
 pub(crate) mod statistics;
-pub(crate) mod wal_watch;
 pub(crate) mod writer;
 
 use std::{error::Error, fmt, fs, io, path::Path, thread};
 
 use bytes::Bytes;
-use quorate_core::storage::{DATA_LOSS_KEY, Table, Unreadable, Write};
+use quorate_core::storage::{DATA_LOSS_MARKER_KEY, Table, Unreadable, Write};
 
 use self::{
     lifecycle::{EngineOpenError, MaintenanceFn, MaintenanceThread, OpenedEngine},
     maintenance::{RepairError, WriteError},
-    reader::{REPAIRS_MAX, RETRY_PAUSE},
+    reader::{REPAIRS_PER_READ_MAX, RETRY_PAUSE},
     writer::{SharedWriter, Writer},
 };
 pub use self::{reader::DiskReader, statistics::Statistics};
 use crate::{
-    commit_marker::{CommitMarker, MarkerContent},
-    directory::{DataDirectory, OpenError, corruption_report_path},
+    data_directory::{DataDirectory, OpenError, corruption_report_path},
     engine::{
-        CommitError, Engine, LostWrites, OpenReport, Persist, QuarantinedEngine, ScanBounds,
-        StorePage,
+        CommitError, Engine, LostWrites, OpenReport, QuarantinedEngine, ScanBounds, StoreScanPage,
+        SyncMode,
     },
+    last_commit_marker::{CommitMarker, MarkerContent},
     options::{DiskOptions, EngineKind},
 };
 
@@ -91,13 +91,13 @@ impl DiskEngine {
     /// Returns whether `dir` contains a quarantined engine (`engine.refused-N`).
     pub fn has_quarantined_engine(dir: &Path) -> bool {
         let mut entries = dir.read_dir().into_iter().flatten().flatten();
-        entries.any(|entry| crate::directory::is_quarantined(&entry.path()))
+        entries.any(|entry| crate::data_directory::is_quarantined(&entry.path()))
     }
 
     fn try_open(dir: &Path, options: DiskOptions) -> Result<(Self, OpenReport), OpenError> {
         let directory = DataDirectory::open(dir, options)?;
         let existed = directory.engine_path().exists();
-        let marker_path = directory.marker_path();
+        let marker_path = directory.commit_marker_path();
         let marker_io = |error: io::Error| OpenError::io(&marker_path, &error);
         if !marker_path.try_exists().map_err(marker_io)? {
             // An empty commit marker reads as corrupt, so the loss is still reported if this start fails.
@@ -148,7 +148,7 @@ impl DiskEngine {
     /// A read-only handle for other threads. A read that meets a corrupt block waits for the repair. A read
     /// that the operating system fails is repeated until it succeeds or the store has failed.
     pub fn reader(&self) -> DiskReader {
-        self.reader.clone().waiting_for_repair()
+        self.reader.clone().with_repair_wait_enabled()
     }
 
     /// Starts the maintenance thread, and reads the `Meta` table. Stores `loss`, the reason for
@@ -162,7 +162,7 @@ impl DiskEngine {
         let dir = writer.directory.path().to_owned();
         let reader = writer.reader.clone();
         if let Ok(report) = fs::read_to_string(corruption_report_path(&dir)) {
-            reader.queue().request_repair(&[], &report);
+            reader.maintenance_queue().request_repair(&[], &report);
         }
         let writer = SharedWriter::new(writer);
         let maintenance = MaintenanceThread::start(maintain, writer.clone());
@@ -172,7 +172,7 @@ impl DiskEngine {
             writer,
         };
         let lost_writes = engine.read_node_metadata(loss).map_err(|error| {
-            match engine.reader.queue().await_repair() {
+            match engine.reader.maintenance_queue().await_repair() {
                 Err(RepairError::Unrepairable(reason)) => OpenError::Corrupt {
                     dir: dir.clone(),
                     reason,
@@ -193,30 +193,30 @@ impl DiskEngine {
         if let Some(reason) = loss {
             let write = Write::Put {
                 table: Table::Meta,
-                key: Bytes::from_static(DATA_LOSS_KEY),
+                key: Bytes::from_static(DATA_LOSS_MARKER_KEY),
                 value: Bytes::from(reason),
             };
-            self.commit(&[write], Persist::Now)?;
+            self.commit(&[write], SyncMode::Now)?;
         }
-        for repairs in 0..=REPAIRS_MAX {
-            self.reader.queue().await_repair()?;
+        for repairs in 0..=REPAIRS_PER_READ_MAX {
+            self.reader.maintenance_queue().await_repair()?;
             match self.writer.lock().read_meta() {
                 Ok(()) => break,
-                Err(error) if repairs == REPAIRS_MAX => return Err(error.into()),
+                Err(error) if repairs == REPAIRS_PER_READ_MAX => return Err(error.into()),
                 Err(_) => {}
             }
         }
-        self.writer.lock().save_meta()?;
+        self.writer.lock().save_metadata_backup()?;
         self.flush()?;
         Ok(self
-            .get(Table::Meta, DATA_LOSS_KEY)?
+            .get(Table::Meta, DATA_LOSS_MARKER_KEY)?
             .map(|reason| LostWrites {
                 reason: String::from_utf8_lossy(&reason).into_owned(),
             }))
     }
 
-    /// Calls `write`, and repeats it after the repair if a failed compaction blocks the database.
-    fn write(
+    /// Calls `write_with_repair`, and repeats it after the repair if a failed compaction blocks the database.
+    fn write_with_repair(
         &self,
         write: impl Fn(&mut Writer) -> Result<(), WriteError>,
     ) -> Result<(), CommitError> {
@@ -225,11 +225,13 @@ impl DiskEngine {
             match outcome {
                 Ok(()) => return Ok(()),
                 Err(WriteError::Error(error)) => return Err(error),
-                Err(WriteError::NeedsRepair) => match self.reader.queue().await_repair() {
-                    Ok(()) => {}
-                    Err(RepairError::NoSpace) => return Err(CommitError::Full),
-                    Err(_) => thread::sleep(RETRY_PAUSE),
-                },
+                Err(WriteError::NeedsRepair) => {
+                    match self.reader.maintenance_queue().await_repair() {
+                        Ok(()) => {}
+                        Err(RepairError::NoSpace) => return Err(CommitError::Full),
+                        Err(_) => thread::sleep(RETRY_PAUSE),
+                    }
+                }
             }
         }
     }
@@ -240,27 +242,27 @@ impl Engine for DiskEngine {
         self.reader.get(table, key)
     }
 
-    fn scan(&self, table: Table, bounds: &ScanBounds) -> Result<StorePage, Unreadable> {
+    fn scan(&self, table: Table, bounds: &ScanBounds) -> Result<StoreScanPage, Unreadable> {
         self.reader.scan(table, bounds)
     }
 
-    fn commit(&mut self, writes: &[Write], persist: Persist) -> Result<(), CommitError> {
-        self.write(|writer| {
+    fn commit(&mut self, writes: &[Write], persist: SyncMode) -> Result<(), CommitError> {
+        self.write_with_repair(|writer| {
             writer.check_space(writes)?;
             writer
                 .directory
-                .raise_format_for(writes)
+                .upgrade_format_for_batch(writes)
                 .map_err(WriteError::Error)?;
             writer
                 .reader
                 .adapter
-                .throttle(writes.iter().map(Write::bytes).sum())?;
+                .throttle(writes.iter().map(Write::size_bytes).sum())?;
             writer.commit(writes, persist)
         })
     }
 
     fn flush(&mut self) -> Result<(), CommitError> {
-        self.write(Writer::flush)
+        self.write_with_repair(Writer::flush)
     }
 
     fn disk_bytes(&self) -> u64 {

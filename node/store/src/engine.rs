@@ -11,16 +11,16 @@ use quorate_core::storage::{Table, Unreadable, Write};
 /// An ordered map of bytes per table.
 pub trait Engine {
     /// Reads one key. A missing record is reported as unreadable if it lies in a token range that the
-    /// store has lost (a [gap](quorate_core::storage::gap)). Reads and scans return a record with its
+    /// store has lost (a [gap](quorate_core::storage::lost_range)). Reads and scans return a record with its
     /// [chunks](quorate_core::storage::chunks).
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Unreadable>;
 
     /// Reads keys in order. A scan stops before the first corrupt item; it fails only if
     /// the very first item is corrupt.
-    fn scan(&self, table: Table, bounds: &ScanBounds) -> Result<StorePage, Unreadable>;
+    fn scan(&self, table: Table, bounds: &ScanBounds) -> Result<StoreScanPage, Unreadable>;
 
     /// Applies all writes or none, in order.
-    fn commit(&mut self, writes: &[Write], persist: Persist) -> Result<(), CommitError>;
+    fn commit(&mut self, writes: &[Write], persist: SyncMode) -> Result<(), CommitError>;
 
     /// Makes every earlier commit durable.
     fn flush(&mut self) -> Result<(), CommitError>;
@@ -31,16 +31,16 @@ pub trait Engine {
 
 /// When a commit has to be durable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Persist {
+pub enum SyncMode {
     /// The commit is durable before `commit` returns.
     Now,
-    /// The commit becomes durable at the next flush, or with the next commit that uses `Persist::Now`.
+    /// The commit becomes durable at the next flush, or with the next commit that uses `SyncMode::Now`.
     Later,
 }
 
 /// One page of a scan.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct StorePage {
+pub struct StoreScanPage {
     /// Keys and values.
     pub items: Vec<(Bytes, Bytes)>,
     /// Whether the scanned range may have more items after the last one in this page.
@@ -79,11 +79,11 @@ pub(crate) fn read_page<V, E>(
     bounds: &ScanBounds,
     entries: impl Iterator<Item = Result<V, E>>,
     read: impl Fn(V) -> Result<Option<(Bytes, Bytes)>, E>,
-) -> Result<StorePage, E> {
+) -> Result<StoreScanPage, E> {
     let (items, more) = fill_page(bounds, entries, read, |(key, value)| {
         key.len() + value.len()
     })?;
-    Ok(StorePage { items, more })
+    Ok(StoreScanPage { items, more })
 }
 
 /// Returns ascending entries in the order of a scan.
@@ -118,7 +118,7 @@ pub struct OpenReport {
     pub sequence: u64,
     /// Set if acknowledged writes are lost. The node then needs a new identity, and the data of its
     /// peers. Reported at every start until the node deletes
-    /// [`DATA_LOSS_KEY`](quorate_core::storage::DATA_LOSS_KEY).
+    /// [`DATA_LOSS_MARKER_KEY`](quorate_core::storage::DATA_LOSS_MARKER_KEY).
     pub lost_writes: Option<LostWrites>,
     /// Set if the engine's files did not open. They were moved aside, and an empty engine was created.
     pub quarantined: Option<QuarantinedEngine>,

@@ -15,15 +15,15 @@ mod adapter;
 #[cfg(test)]
 mod corruption_tests;
 mod database;
-mod deletion_markers;
 mod journal_audit;
 mod maintenance;
 #[cfg(test)]
 pub(crate) mod maintenance_tests;
+mod rebuild_sstable_index;
 mod reclaim_space;
-mod reindex;
 mod repair;
 mod sstable_rewrite;
+mod tombstone_scan_limit;
 
 use std::{io, sync::Arc};
 
@@ -33,10 +33,10 @@ use self::{
     journal_audit::JournalAudit,
 };
 use crate::{
-    directory::{DataDirectory, OpenError},
+    data_directory::{DataDirectory, OpenError},
     disk::{
-        adapter::{EngineAdapter as _, ReadError, read_commit_number},
-        key_layout::SEQUENCE_KEY,
+        engine_adapter::{EngineAdapter as _, ReadError, read_commit_number},
+        key_layout::LAST_COMMIT_NUMBER_KEY,
         lifecycle::{EngineOpenError, OpenedEngine},
     },
     engine::TrimmedJournal,
@@ -62,18 +62,19 @@ pub(crate) fn open(
     if existed && !path.join("version").exists() {
         return Err(corrupt("its version file is missing"));
     }
-    let handles = match reindex::open(directory, options, WORKERS) {
+    let handles = match rebuild_sstable_index::open_rebuilding_indexes(directory, options, WORKERS)
+    {
         Some(Ok(handles)) => handles,
         Some(Err(error)) if is_corruption(&error) => return Err(corrupt(&error.to_string())),
         Some(Err(error)) => return Err(EngineOpenError::Error(OpenError::io(&path, &error))),
         None => return Err(corrupt("it panicked while opening")),
     };
     let mut fjall = FjallAdapter::new(handles, path.clone(), options);
-    let sequence = match read_commit_number(&*fjall.view(), &SEQUENCE_KEY) {
+    let sequence = match read_commit_number(&*fjall.read_view(), &LAST_COMMIT_NUMBER_KEY) {
         Ok(sequence) => sequence,
         // Assume a commit number for now. The repair's own commit stores a new one.
         Err(ReadError::Corrupt(reason)) => {
-            fjall.queue.request_repair(&SEQUENCE_KEY, &reason);
+            fjall.queue.request_repair(&LAST_COMMIT_NUMBER_KEY, &reason);
             audit.last_commit.unwrap_or(marker_sequence)
         }
         Err(ReadError::Io(reason)) => {
@@ -112,7 +113,7 @@ fn audit_and_trim_journals(
     let mut trimmed = None;
     if tail.has_later_batch {
         let copy = directory.unused_path("engine.tail-");
-        tail.save(&copy)
+        tail.save_torn_tail(&copy)
             .and_then(|()| directory.sync())
             .map_err(io)?;
         let saved_as = copy.display().to_string();

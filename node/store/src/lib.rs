@@ -9,7 +9,7 @@
 //! - a batch is applied completely or not at all;
 //! - a completion is marked `durable` only after a successful sync;
 //! - corrupt data is reported as an error, never as an absent key;
-//! - a corrupt block costs only its key range, which becomes a [gap](quorate_core::storage::gap);
+//! - a corrupt block costs only its key range, which becomes a [gap](quorate_core::storage::lost_range);
 //! - nothing is acknowledged after a failed sync.
 //!
 //! `quorate-core` defines the record format and verifies each record's checksum.
@@ -33,31 +33,31 @@
 //! ```
 
 mod commit_loop;
-mod commit_marker;
 #[cfg(test)]
 mod conformance;
-mod directory;
+mod data_directory;
 pub mod disk;
 pub mod engine;
 mod fjall;
 mod fsync_probe;
+pub mod group_commit;
+mod last_commit_marker;
 pub mod memory;
 mod options;
 #[cfg(feature = "rocksdb")]
 mod rocks;
 pub mod salvage;
-pub mod worker;
 
 pub use self::{
     commit_loop::run,
-    directory::{FORMAT, OpenError, free_bytes},
+    data_directory::{FORMAT, OpenError, free_bytes},
     disk::{DiskEngine, DiskReader, Statistics},
     engine::{
-        CommitError, Engine, LostWrites, OpenReport, Persist, QuarantinedEngine, ScanBounds,
-        StorePage, TrimmedJournal,
+        CommitError, Engine, LostWrites, OpenReport, QuarantinedEngine, ScanBounds, StoreScanPage,
+        SyncMode, TrimmedJournal,
     },
     fsync_probe::fdatasync_probe,
+    group_commit::{CommitWorker, Durability},
     memory::MemoryEngine,
     options::{DiskOptions, EngineKind},
-    worker::{CommitWorker, Durability},
 };

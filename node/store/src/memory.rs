@@ -15,15 +15,16 @@ use std::{
 
 use bytes::Bytes;
 use quorate_core::storage::{
-    DATA_LOSS_KEY, Table, Unreadable, Write, chunks,
-    gap::{GAP_PREFIX, Gap},
+    DATA_LOSS_MARKER_KEY, Table, Unreadable, Write,
+    lost_range::{Gap, MARKER_KEY_PREFIX},
+    record_chunks,
     scan::{bucket_of, token_of},
 };
 use rand::Rng;
 
 use crate::engine::{
-    self, CommitError, Engine, LostWrites, OpenReport, Persist, QuarantinedEngine, ScanBounds,
-    StorePage,
+    self, CommitError, Engine, LostWrites, OpenReport, QuarantinedEngine, ScanBounds,
+    StoreScanPage, SyncMode,
 };
 
 /// The engine can undo at least this many synced commits, to simulate a crash that corrupts the journal.
@@ -59,7 +60,7 @@ pub struct DiskImage {
 
 impl DiskImage {
     /// Returns the value of `key` in this image's `Meta` table.
-    pub fn meta(&self, key: &[u8]) -> Option<&Bytes> {
+    pub fn metadata_value(&self, key: &[u8]) -> Option<&Bytes> {
         self.table(Table::Meta).get(key)
     }
 }
@@ -111,10 +112,10 @@ impl MemoryEngine {
     /// Simulates a power cut: keeps all synced commits and a random prefix of the others.
     ///
     /// The engine must be [reopened](Self::reopen) before it is used again.
-    pub fn crash(&mut self, rng: &mut impl Rng) {
+    pub fn simulate_power_cut(&mut self, rng: &mut impl Rng) {
         let unsynced = self.undo.len() - self.synced;
         let kept = random_below(rng, unsynced + 1);
-        self.undo_after(self.synced + kept);
+        self.undo_commits_after(self.synced + kept);
         if let Some(writes) = self.failed_commit.take()
             && self.synced + unsynced == self.undo.len()
             && random_below(rng, 2) == 0
@@ -125,7 +126,7 @@ impl MemoryEngine {
     }
 
     /// Simulates `kill -9`: the process ends, the operating system does not, and nothing is lost.
-    pub fn kill(&mut self) {
+    pub fn simulate_process_kill(&mut self) {
         if let Some(writes) = self.failed_commit.take() {
             self.apply(&writes);
         }
@@ -138,14 +139,14 @@ impl MemoryEngine {
         let any = self.synced != 0;
         let kept = random_below(rng, self.synced.max(1));
         self.failed_commit = None;
-        self.undo_after(kept);
+        self.undo_commits_after(kept);
         self.reset_process_state();
         any
     }
 
     /// Opens the engine again after a crash.
     pub fn reopen(&mut self) -> OpenReport {
-        self.earlier_gaps = self.gaps().collect();
+        self.earlier_gaps = self.lost_token_ranges().collect();
         let mut opened = OpenReport::default();
         if std::mem::take(&mut self.faults.open_fails) {
             let commit_marker = self.image.commit_marker;
@@ -166,7 +167,7 @@ impl MemoryEngine {
             );
             self.image.put(
                 Table::Meta,
-                Bytes::from_static(DATA_LOSS_KEY),
+                Bytes::from_static(DATA_LOSS_MARKER_KEY),
                 Bytes::from(reason),
             );
             self.image.sequence = commit_marker;
@@ -174,13 +175,13 @@ impl MemoryEngine {
         self.image.commit_marker = self.image.sequence;
         self.reset_process_state();
         opened.sequence = self.image.sequence;
-        opened.lost_writes = self
-            .image
-            .table(Table::Meta)
-            .get(DATA_LOSS_KEY)
-            .map(|reason| LostWrites {
-                reason: String::from_utf8_lossy(reason).into_owned(),
-            });
+        opened.lost_writes =
+            self.image
+                .table(Table::Meta)
+                .get(DATA_LOSS_MARKER_KEY)
+                .map(|reason| LostWrites {
+                    reason: String::from_utf8_lossy(reason).into_owned(),
+                });
         opened
     }
 
@@ -204,7 +205,7 @@ impl MemoryEngine {
     }
 
     /// Sets whether every commit fails with [`CommitError::Full`].
-    pub fn set_full(&mut self, full: bool) {
+    pub fn set_disk_full(&mut self, full: bool) {
         self.faults.full = full;
     }
 
@@ -264,7 +265,7 @@ impl MemoryEngine {
                 self.image.delete(table, key);
             }
             ValueCorruption::Misdirect => {
-                let Some(other) = self.image.neighbour(table, key) else {
+                let Some(other) = self.image.next_key_wrapping(table, key) else {
                     return false;
                 };
                 let value = self.image.table(table)[&other].clone();
@@ -291,7 +292,7 @@ impl MemoryEngine {
             .cloned();
         let table = Table::Objects;
         let mut writes: Vec<Write> = lost.map(|key| Write::Delete { table, key }).collect();
-        let gaps = gap.distinct_from(&self.earlier_gaps);
+        let gaps = gap.cover_with_distinct_gaps(&self.earlier_gaps);
         self.earlier_gaps.extend(&gaps);
         writes.extend(gaps.into_iter().map(Gap::put_marker));
         self.apply(&writes);
@@ -304,12 +305,12 @@ impl MemoryEngine {
     }
 
     /// Returns the token ranges that the `Meta` table records as lost.
-    pub fn gaps(&self) -> impl Iterator<Item = Gap> {
+    pub fn lost_token_ranges(&self) -> impl Iterator<Item = Gap> {
         let from = self
             .image
             .table(Table::Meta)
-            .range(Bytes::from_static(GAP_PREFIX)..);
-        from.map_while(|(key, _)| Gap::parse(key))
+            .range(Bytes::from_static(MARKER_KEY_PREFIX)..);
+        from.map_while(|(key, _)| Gap::parse_marker_key(key))
     }
 
     /// Returns all keys of a table in order. Unlike a scan, this does not stop at an unreadable value.
@@ -318,11 +319,11 @@ impl MemoryEngine {
     }
 
     /// The number of commits that a power cut could lose now.
-    pub fn unsynced(&self) -> usize {
+    pub fn unsynced_commit_count(&self) -> usize {
         self.undo.len() - self.synced
     }
 
-    fn undo_after(&mut self, kept: usize) {
+    fn undo_commits_after(&mut self, kept: usize) {
         while kept < self.undo.len() {
             let commit = self.undo.pop().expect("longer than kept");
             for undo in commit.into_iter().rev() {
@@ -356,7 +357,7 @@ impl MemoryEngine {
                 continue;
             };
             if table == Table::Meta {
-                self.earlier_gaps.extend(Gap::parse(&key));
+                self.earlier_gaps.extend(Gap::parse_marker_key(&key));
             }
             let before = match value {
                 Some(value) => self.image.put(table, key.clone(), value),
@@ -376,11 +377,11 @@ impl MemoryEngine {
                 let fault = self.faults.put.take_if(|_| *table == Table::Objects);
                 let other = match fault {
                     Some(PutFault::Lost) => return None,
-                    Some(PutFault::Misdirected) => self.image.neighbour(*table, key),
+                    Some(PutFault::Misdirected) => self.image.next_key_wrapping(*table, key),
                     None => None,
                 };
-                let key = other.unwrap_or_else(|| copy(key));
-                Some((*table, key, Some(copy(value))))
+                let key = other.unwrap_or_else(|| copy_bytes(key));
+                Some((*table, key, Some(copy_bytes(value))))
             }
             Write::Delete { table, key } => Some((*table, key.clone(), None)),
         }
@@ -419,14 +420,15 @@ impl Engine for MemoryEngine {
             });
         }
         if value.is_none() && table == Table::Objects {
-            self.gaps().try_for_each(|gap| gap.check_absent(key))?;
+            self.lost_token_ranges()
+                .try_for_each(|gap| gap.check_key_not_lost(key))?;
         }
-        Ok(value.map(|value| self.image.with_chunks(table, key, value)))
+        Ok(value.map(|value| self.image.reassemble_chunks(table, key, value)))
     }
 
-    fn scan(&self, table: Table, bounds: &ScanBounds) -> Result<StorePage, Unreadable> {
+    fn scan(&self, table: Table, bounds: &ScanBounds) -> Result<StoreScanPage, Unreadable> {
         if bounds.is_empty() || bounds.items_max == 0 {
-            return Ok(StorePage::default());
+            return Ok(StoreScanPage::default());
         }
         let end = Some(bounds.end.clone()).filter(|end| !end.is_empty());
         let range = (
@@ -434,8 +436,8 @@ impl Engine for MemoryEngine {
             end.map_or(Bound::Unbounded, Bound::Excluded),
         );
         let entries = engine::in_scan_order(self.image.table(table).range(range), bounds.reverse);
-        let matching =
-            entries.filter(|(key, _)| table != Table::Objects || bounds.has_bucket_of(key));
+        let matching = entries
+            .filter(|(key, _)| table != Table::Objects || bounds.includes_bucket_of_key(key));
         engine::read_page(bounds, matching.map(Ok), |(key, value)| {
             if self.image.is_unreadable(table, key) {
                 let reason = "simulated corruption".into();
@@ -443,22 +445,22 @@ impl Engine for MemoryEngine {
             }
             Ok(Some((
                 key.clone(),
-                self.image.with_chunks(table, key, value),
+                self.image.reassemble_chunks(table, key, value),
             )))
         })
     }
 
-    fn commit(&mut self, writes: &[Write], persist: Persist) -> Result<(), CommitError> {
+    fn commit(&mut self, writes: &[Write], persist: SyncMode) -> Result<(), CommitError> {
         self.check_not_failed()?;
         if self.faults.full {
             return Err(CommitError::Full);
         }
-        if persist == Persist::Now && std::mem::take(&mut self.faults.sync_fails) {
+        if persist == SyncMode::Now && std::mem::take(&mut self.faults.sync_fails) {
             self.failed_commit = Some(writes.to_vec());
             return Err(self.fail_sync());
         }
         self.apply(writes);
-        if persist == Persist::Now {
+        if persist == SyncMode::Now {
             self.sync();
         }
         Ok(())
@@ -488,12 +490,13 @@ impl DiskImage {
     }
 
     /// Returns a stored value, with its chunks if it is a record. Unreadable chunks are left out.
-    fn with_chunks(&self, table: Table, key: &[u8], value: &Bytes) -> Bytes {
+    fn reassemble_chunks(&self, table: Table, key: &[u8], value: &Bytes) -> Bytes {
         let get = |table, key: &[u8]| {
             let found = self.table(table).get(key).cloned();
             (!self.is_unreadable(table, key)).then_some(found).ok_or(())
         };
-        let whole = (table == Table::Objects).then(|| chunks::reassemble(key, value.clone(), get));
+        let whole =
+            (table == Table::Objects).then(|| record_chunks::reassemble(key, value.clone(), get));
         whole
             .and_then(Result::ok)
             .flatten()
@@ -532,7 +535,7 @@ impl DiskImage {
     }
 
     /// The next key after `key`, or else the first one. Never `key` itself.
-    fn neighbour(&self, table: Table, key: &Bytes) -> Option<Bytes> {
+    fn next_key_wrapping(&self, table: Table, key: &Bytes) -> Option<Bytes> {
         let map = self.table(table);
         let after = map
             .range((Bound::Excluded(key.clone()), Bound::Unbounded))
@@ -543,7 +546,7 @@ impl DiskImage {
 }
 
 /// Copies bytes, so that a stored slice does not keep a whole network frame alive.
-fn copy(bytes: &Bytes) -> Bytes {
+fn copy_bytes(bytes: &Bytes) -> Bytes {
     Bytes::copy_from_slice(bytes)
 }
 
@@ -576,7 +579,7 @@ mod tests {
         let mut engine = MemoryEngine::new();
         for write in writes {
             engine
-                .commit(std::slice::from_ref(write), Persist::Now)
+                .commit(std::slice::from_ref(write), SyncMode::Now)
                 .unwrap();
         }
         engine
@@ -588,19 +591,19 @@ mod tests {
         assert!(engine.crash_with_corruption(&mut Pcg64Mcg::new(1)));
         assert!(engine.reopen().lost_writes.is_some());
         assert_eq!(get(&engine, "b"), None);
-        engine.kill();
+        engine.simulate_process_kill();
         assert!(engine.reopen().lost_writes.is_some());
-        let key = Bytes::from_static(DATA_LOSS_KEY);
+        let key = Bytes::from_static(DATA_LOSS_MARKER_KEY);
         engine
             .commit(
                 &[Write::Delete {
                     table: Table::Meta,
                     key,
                 }],
-                Persist::Now,
+                SyncMode::Now,
             )
             .unwrap();
-        engine.crash(&mut Pcg64Mcg::new(1));
+        engine.simulate_power_cut(&mut Pcg64Mcg::new(1));
         assert_eq!(engine.reopen().lost_writes, None);
     }
 
@@ -608,7 +611,7 @@ mod tests {
     fn unopenable_engine_restarts_empty_and_reports_loss() {
         let mut engine = with_synced_writes(&[put("a", "1")]);
         engine.fail_next_open();
-        engine.kill();
+        engine.simulate_process_kill();
         let opened = engine.reopen();
         assert!(opened.quarantined.is_some() && opened.lost_writes.is_some());
         assert_eq!(get(&engine, "a"), None);
@@ -620,10 +623,10 @@ mod tests {
         for seed in 0..32 {
             let mut engine = with_synced_writes(&[put("a", "1")]);
             engine.fail_next_sync();
-            assert!(engine.commit(&[put("a", "2")], Persist::Now).is_err());
-            assert!(engine.commit(&[put("a", "3")], Persist::Now).is_err());
+            assert!(engine.commit(&[put("a", "2")], SyncMode::Now).is_err());
+            assert!(engine.commit(&[put("a", "3")], SyncMode::Now).is_err());
             assert_eq!(get(&engine, "a"), Some("1".into()));
-            engine.crash(&mut Pcg64Mcg::new(seed));
+            engine.simulate_power_cut(&mut Pcg64Mcg::new(seed));
             assert_eq!(engine.reopen().lost_writes, None);
             found.extend(get(&engine, "a"));
         }
@@ -634,7 +637,7 @@ mod tests {
     fn restored_snapshot_reports_no_lost_writes() {
         let mut engine = with_synced_writes(&[put("a", "1")]);
         let backup = engine.snapshot();
-        engine.commit(&[put("a", "2")], Persist::Now).unwrap();
+        engine.commit(&[put("a", "2")], SyncMode::Now).unwrap();
         engine.restore(backup);
         assert_eq!(engine.reopen().lost_writes, None);
         assert_eq!(get(&engine, "a"), Some("1".into()));
@@ -644,10 +647,10 @@ mod tests {
     fn injected_faults_lose_and_misdirect_puts() {
         let mut engine = with_synced_writes(&[put("a", "1"), put("b", "1")]);
         engine.lose_next_put();
-        engine.commit(&[put("a", "2")], Persist::Now).unwrap();
+        engine.commit(&[put("a", "2")], SyncMode::Now).unwrap();
         assert_eq!(get(&engine, "a"), Some("1".into()));
         engine.misdirect_next_put();
-        engine.commit(&[put("a", "3")], Persist::Now).unwrap();
+        engine.commit(&[put("a", "3")], SyncMode::Now).unwrap();
         assert_eq!(get(&engine, "a"), Some("1".into()));
         assert_eq!(get(&engine, "b"), Some("3".into()));
     }
@@ -669,7 +672,7 @@ mod tests {
             let after = engine.get(Table::Objects, &key);
             assert_ne!(after, Ok(Some(before)), "{kind:?}");
             engine
-                .commit(&[put("a", "5"), put("b", "5")], Persist::Now)
+                .commit(&[put("a", "5"), put("b", "5")], SyncMode::Now)
                 .unwrap();
             assert_eq!(
                 get(&engine, std::str::from_utf8(&key).unwrap()),

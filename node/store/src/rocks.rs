@@ -10,6 +10,7 @@
 //! - **Space.** RocksDB compacts runs of deleted keys by itself; `garbage_estimate` covers scattered deletes.
 
 mod adapter;
+mod corruption_tolerant_scan;
 mod database;
 mod error_class;
 #[cfg(test)]
@@ -22,7 +23,6 @@ pub(crate) mod salvage;
 mod settings;
 #[cfg(test)]
 pub(crate) mod tests;
-mod tolerant_scan;
 
 use std::{path::Path, sync::Arc};
 
@@ -31,13 +31,13 @@ use self::{
     database::{COMMIT_COUNT_KEY, Database, file_number},
 };
 use crate::{
-    directory::{DataDirectory, OpenError},
+    data_directory::{DataDirectory, OpenError},
     disk::{
-        adapter::{ReadError, read_commit_number},
         bad_sectors::BadSectors,
-        key_layout::SEQUENCE_KEY,
+        deleted_wal_detector::numbered_files,
+        engine_adapter::{ReadError, read_commit_number},
+        key_layout::LAST_COMMIT_NUMBER_KEY,
         lifecycle::{EngineOpenError, OpenedEngine},
-        wal_watch::numbered_files,
     },
     options::DiskOptions,
 };
@@ -102,7 +102,7 @@ fn inspect_read_only(
         return corrupt("its CURRENT file is missing");
     }
     let database = Database::open_read_only(engine, options)?;
-    let incomplete = database.incomplete_tables()?;
+    let incomplete = database.missing_or_truncated_sstables()?;
     let mut table_error = incomplete
         .first()
         .map(|file| ReadError::Corrupt(format!("Corruption: missing or truncated: {}", file.name)));
@@ -113,14 +113,14 @@ fn inspect_read_only(
         }
         number => number,
     };
-    let sequence = read_or(&SEQUENCE_KEY, marker_sequence)?;
+    let sequence = read_or(&LAST_COMMIT_NUMBER_KEY, marker_sequence)?;
     let counted = read_or(&COMMIT_COUNT_KEY, sequence)?;
     if counted != sequence {
         return corrupt(&format!(
             "the engine holds {counted} of its {sequence} commits"
         ));
     }
-    let newest_listed = database.tables()?.iter().map(file_number).max();
+    let newest_listed = database.live_sstables()?.iter().map(file_number).max();
     let newest_present = numbered_files(engine, "sst")
         .map_err(io)?
         .pop()

@@ -10,10 +10,10 @@ pub(crate) mod source;
 use std::{collections::BTreeMap, convert::Infallible, io, iter, path::Path};
 
 use bytes::Bytes;
-use quorate_core::storage::{Table, chunks};
+use quorate_core::storage::{Table, record_chunks};
 
 use self::source::{FileErrors, SalvageSource, SalvagedEntry, files_with_extensions};
-use crate::disk::key_layout::{engine_key, store_key};
+use crate::disk::key_layout::{engine_key, engine_key_to_store_key};
 
 /// The readable parts of a store.
 pub struct SalvageReader {
@@ -48,7 +48,7 @@ impl SalvageReader {
 
     /// Returns each store key of a table with its newest readable value, or with several values if their
     /// order is unknown. Records include their chunks.
-    pub fn rows(&self, table: Table) -> impl Iterator<Item = (Bytes, Vec<Bytes>)> {
+    pub fn readable_rows(&self, table: Table) -> impl Iterator<Item = (Bytes, Vec<Bytes>)> {
         let mut scans: Vec<_> = self
             .sources
             .iter()
@@ -71,21 +71,21 @@ impl SalvageReader {
                 .pop_first()
                 .filter(|(key, _)| key.starts_with(&[table as u8]))?;
             previous = key.clone();
-            let key = key.slice_ref(store_key(&key));
+            let key = key.slice_ref(engine_key_to_store_key(&key));
             consumed.extend(entries.iter().map(|(index, _)| *index));
             let newest = entries.iter().map(|(_, entry)| entry.sequence).max()?;
             let values: Vec<_> = entries
                 .into_iter()
                 .filter(|(_, entry)| entry.sequence == newest)
-                .filter_map(|(_, entry)| Some(self.with_chunks(table, &key, entry.value?)))
+                .filter_map(|(_, entry)| Some(self.reassemble_chunks(table, &key, entry.value?)))
                 .collect();
             Some((key, values))
         });
         rows.filter(|(_, values)| !values.is_empty())
     }
 
-    /// Reads the values of a key again that [`Self::rows`] has returned, but without any chunks.
-    pub fn reread(&self, table: Table, key: &[u8]) -> Vec<Bytes> {
+    /// Reads the values of a key again that [`Self::readable_rows`] has returned, but without any chunks.
+    pub fn reread_key_values(&self, table: Table, key: &[u8]) -> Vec<Bytes> {
         let key = engine_key(table, key);
         let mut by_sequence = BTreeMap::<u64, Vec<Bytes>>::new();
         for (sequence, value) in self.sources.iter().filter_map(|source| source.get(&key)) {
@@ -96,10 +96,10 @@ impl SalvageReader {
 
     /// Returns the files that were found to be partly or wholly unreadable so far, each with the reason.
     pub fn unreadable_files(&self) -> BTreeMap<String, String> {
-        self.errors.all()
+        self.errors.errors_by_file()
     }
 
-    fn with_chunks(&self, table: Table, key: &[u8], head: Bytes) -> Bytes {
+    fn reassemble_chunks(&self, table: Table, key: &[u8], head: Bytes) -> Bytes {
         if table != Table::Objects {
             return head;
         }
@@ -114,7 +114,7 @@ impl SalvageReader {
                 .iter()
                 .find_map(|source| Some(source.get(&key)?.1)))
         };
-        let Ok(record) = chunks::reassemble(key, head.clone(), get);
+        let Ok(record) = record_chunks::reassemble(key, head.clone(), get);
         record.unwrap_or(head)
     }
 }

@@ -30,7 +30,9 @@ fn put(shell: &mut JsonRepl, key: &str, value: &str, context: Option<&str>) -> (
             .map_or_else(String::new, |id| format!(" --op-id {id}"));
         let response = shell.call(&format!("{line}{again}"));
         if response["exit"] == 0 {
-            let context = response["context"].as_str().expect("a put returns a context");
+            let context = response["context"]
+                .as_str()
+                .expect("a put returns a context");
             let hinted = response["hinted"].as_u64().expect("a number");
             return Ok((context.to_owned(), hinted > 0));
         }
@@ -52,12 +54,12 @@ fn values(response: &Value) -> BTreeSet<String> {
 /// Each key `seenN` is overwritten twice, starting from its context in `before`. Each key `blindN` is written
 /// without a context.
 fn write_on_side(
-    lan: &NetnsCluster,
+    cluster: &NetnsCluster,
     nodes: &[usize],
     side: &str,
     before: &BTreeMap<String, String>,
 ) -> usize {
-    let mut shells: Vec<JsonRepl> = nodes.iter().map(|number| lan.shell(*number)).collect();
+    let mut shells: Vec<JsonRepl> = nodes.iter().map(|number| cluster.shell(*number)).collect();
     let mut hinted = 0;
     for number in 0..KEYS {
         let shell = &mut shells[number % nodes.len()];
@@ -74,38 +76,38 @@ fn write_on_side(
 /// acknowledged value of each side, and no overwritten value.
 #[test]
 fn writes_on_both_sides_of_network_partition_merge_after_heal() {
-    let lan = NetnsCluster::with_nodes(5);
-    let mut shell = lan.shell(1);
+    let cluster = NetnsCluster::with_nodes(5);
+    let mut shell = cluster.shell(1);
     let before = (0..KEYS).map(|number| {
         let key = format!("seen{number}");
         let (context, _) = put(&mut shell, &key, "before", None);
         (key, context)
     });
     let before: BTreeMap<String, String> = before.collect();
-    lan.split(&MAJORITY);
+    cluster.split(&MAJORITY);
     let (near, far) = std::thread::scope(|scope| {
-        let near = scope.spawn(|| write_on_side(&lan, &MINORITY, "near", &before));
-        let far = scope.spawn(|| write_on_side(&lan, &MAJORITY, "far", &before));
+        let near = scope.spawn(|| write_on_side(&cluster, &MINORITY, "near", &before));
+        let far = scope.spawn(|| write_on_side(&cluster, &MAJORITY, "far", &before));
         let joined = |side: std::thread::ScopedJoinHandle<'_, usize>| side.join().expect("written");
         (joined(near), joined(far))
     });
     eprintln!("with fallbacks: {near} writes on the near side, {far} on the far side");
     assert!(near > 0 && far > 0, "a side had all replicas of every key");
     // Neither side has seen writes of the other.
-    lan.wait_until_up(1, &MINORITY);
-    lan.wait_until_up(3, &MAJORITY);
-    let got = lan.ok(1, &["get", "default", "blind0", "--r", "1"]);
+    cluster.wait_until_up(1, &MINORITY);
+    cluster.wait_until_up(3, &MAJORITY);
+    let got = cluster.ok(1, &["get", "default", "blind0", "--r", "1"]);
     assert!(!values(&got).contains("far"), "{got}");
-    lan.heal();
+    cluster.heal();
     for number in [1, 3] {
-        lan.wait_until_up(number, &[1, 2, 3, 4, 5]);
+        cluster.wait_until_up(number, &[1, 2, 3, 4, 5]);
     }
-    lan.ok(2, &["repair", "--wait", "--timeout", "120s"]);
+    cluster.ok(2, &["repair", "--wait", "--timeout", "120s"]);
     let converged = ["cluster", "wait-converged", "--timeout", "120s"];
-    assert_eq!(lan.ok(4, &converged)["converged"], true);
+    assert_eq!(cluster.ok(4, &converged)["converged"], true);
     let set = |values: [&str; 2]| values.map(str::to_owned).into();
     for node in 1..=5 {
-        let mut shell = lan.shell(node);
+        let mut shell = cluster.shell(node);
         for number in 0..KEYS {
             let seen = shell.call(&format!("get default seen{number} --r 1"));
             assert_eq!(values(&seen), set(["near-last", "far-last"]), "{seen}");
@@ -121,12 +123,12 @@ type ReplicasByKey = BTreeMap<String, Vec<usize>>;
 /// Checks that a node still serves during a network partition: reads the keys in `old` through it, and writes
 /// new keys. Returns the new keys; each has its own name as its value.
 fn check_serves(
-    lan: &NetnsCluster,
+    cluster: &NetnsCluster,
     (node, reached): (usize, &[usize]),
     old: &ReplicasByKey,
     cut: &str,
 ) -> Vec<String> {
-    let mut shell = lan.shell(node);
+    let mut shell = cluster.shell(node);
     let mut written = Vec::new();
     for (key, replicas) in old {
         let is_reachable = replicas.iter().any(|replica| reached.contains(replica));
@@ -149,13 +151,13 @@ fn check_serves(
 
 /// Runs `check_serves` on three nodes concurrently. Each node is paired with the nodes that it can reach.
 fn check_all_serve(
-    lan: &NetnsCluster,
+    cluster: &NetnsCluster,
     nodes: [(usize, &[usize]); 3],
     old: &ReplicasByKey,
     cut: &str,
 ) -> Vec<String> {
     std::thread::scope(|scope| {
-        let clients = nodes.map(|node| scope.spawn(move || check_serves(lan, node, old, cut)));
+        let clients = nodes.map(|node| scope.spawn(move || check_serves(cluster, node, old, cut)));
         let written = clients.map(|client| client.join().expect("all was served"));
         written.concat()
     })
@@ -166,8 +168,8 @@ fn check_all_serve(
 /// report an existing key as missing, and accept writes. No write may be lost.
 #[test]
 fn partial_and_full_network_partitions_allow_reads_and_writes() {
-    let lan = NetnsCluster::with_nodes(5);
-    let mut shell = lan.shell(1);
+    let cluster = NetnsCluster::with_nodes(5);
+    let mut shell = cluster.shell(1);
     let mut old = ReplicasByKey::new();
     for number in 0..KEYS {
         let key = format!("old{number}");
@@ -191,21 +193,21 @@ fn partial_and_full_network_partitions_allow_reads_and_writes() {
     let far = &old["old0"][..];
     let near: Vec<usize> = (1..=5).filter(|node| !far.contains(node)).collect();
 
-    lan.cut_links(&near, &far[..2]);
+    cluster.cut_links(&near, &far[..2]);
     let with_bridge = [&near[..], &far[2..]].concat();
     let reachable = [
         (near[0], &with_bridge[..]),
         (far[0], far),
         (far[2], &[1, 2, 3, 4, 5]),
     ];
-    let mut written = check_all_serve(&lan, reachable, &old, "partial");
-    lan.split(far);
+    let mut written = check_all_serve(&cluster, reachable, &old, "partial");
+    cluster.split(far);
     let reachable = [(near[0], &near[..]), (near[1], &near[..]), (far[1], far)];
-    written.extend(check_all_serve(&lan, reachable, &old, "whole"));
+    written.extend(check_all_serve(&cluster, reachable, &old, "whole"));
 
-    lan.heal();
-    lan.wait_until_all_are_up();
-    lan.ok(1, &["cluster", "wait-converged", "--timeout", "120s"]);
+    cluster.heal();
+    cluster.wait_until_all_are_up();
+    cluster.ok(1, &["cluster", "wait-converged", "--timeout", "120s"]);
     for key in written {
         let got = shell.call(&format!("get default {key} --r 3 --pr 3 --timeout 60s"));
         assert_eq!(values(&got), [key].into(), "{got}");
@@ -213,14 +215,14 @@ fn partial_and_full_network_partitions_allow_reads_and_writes() {
 }
 
 /// Returns the weight of a node in the ring, as node `by` reports it.
-fn weight(lan: &NetnsCluster, by: usize, name: &str) -> Option<u64> {
-    let status = lan.ok(by, &["cluster", "status"]);
+fn weight(cluster: &NetnsCluster, by: usize, name: &str) -> Option<u64> {
+    let status = cluster.ok(by, &["cluster", "status"]);
     let mut rows = status["nodes"].as_array().into_iter().flatten();
     rows.find(|row| row["name"] == name)?["weight"].as_u64()
 }
 
-fn plan_digest(lan: &NetnsCluster, by: usize) -> String {
-    let plan = lan.ok(by, &["ring", "plan"]);
+fn plan_digest(cluster: &NetnsCluster, by: usize) -> String {
+    let plan = cluster.ok(by, &["ring", "plan"]);
     let digest = plan["digest"].as_str().expect("a plan has a digest");
     digest.to_owned()
 }
@@ -229,19 +231,19 @@ fn plan_digest(lan: &NetnsCluster, by: usize) -> String {
 /// After the network heals, a pending commit reports that the majority's change was committed first.
 #[test]
 fn majority_ring_change_wins_over_minority_in_network_partition() {
-    let lan = NetnsCluster::with_nodes(5);
-    lan.ok(1, &["ring", "stage", "weight", "n1", "2"]);
-    let lost = plan_digest(&lan, 1);
-    lan.split(&MAJORITY);
+    let cluster = NetnsCluster::with_nodes(5);
+    cluster.ok(1, &["ring", "stage", "weight", "n1", "2"]);
+    let lost = plan_digest(&cluster, 1);
+    cluster.split(&MAJORITY);
 
     // Commit immediately, before any node detects the partition.
     let commit = ["ring", "commit", &lost, "--timeout", "110s"];
-    let waiting = lan
+    let waiting = cluster
         .quorate(1, &commit)
         .stdout(Stdio::piped())
         .spawn()
         .expect("it runs");
-    let brief = lan.run(2, &["ring", "commit", &lost, "--timeout", "1s"]);
+    let brief = cluster.run(2, &["ring", "commit", &lost, "--timeout", "1s"]);
     assert_eq!(brief.exit, 4, "{}", brief.json);
     assert_eq!(
         brief.json["error"]["code"], "unknown_outcome",
@@ -249,16 +251,16 @@ fn majority_ring_change_wins_over_minority_in_network_partition() {
         brief.json
     );
 
-    lan.ok(3, &["ring", "unstage", "--timeout", "60s"]);
+    cluster.ok(3, &["ring", "unstage", "--timeout", "60s"]);
     let stage = ["ring", "stage", "weight", "n5", "2"];
-    lan.ok(4, &[&stage[..], &["--timeout", "60s"]].concat());
-    let won = plan_digest(&lan, 5);
-    let committed = lan.ok(3, &["ring", "commit", &won]);
+    cluster.ok(4, &[&stage[..], &["--timeout", "60s"]].concat());
+    let won = plan_digest(&cluster, 5);
+    let committed = cluster.ok(3, &["ring", "commit", &won]);
     assert_eq!(committed["state"], "moving", "{committed}");
 
     // The node has now detected that it is in the minority, so it rejects the commit immediately.
-    lan.wait_until_up(2, &MINORITY);
-    let rejected = lan.run(2, &["ring", "commit", &lost]);
+    cluster.wait_until_up(2, &MINORITY);
+    let rejected = cluster.run(2, &["ring", "commit", &lost]);
     assert_eq!(rejected.exit, 5, "{}", rejected.json);
     let message = rejected.json["error"]["message"]
         .as_str()
@@ -268,7 +270,7 @@ fn majority_ring_change_wins_over_minority_in_network_partition() {
         message.contains("2 of 5 members of the ring are up") && message.contains("--force"),
         "{message}"
     );
-    lan.heal();
+    cluster.heal();
 
     let output = waiting.wait_with_output().expect("it ends");
     let CliResult { exit, json: result } = parse_output(&output);
@@ -279,20 +281,22 @@ fn majority_ring_change_wins_over_minority_in_network_partition() {
         "{message}"
     );
     for number in 1..=5 {
-        lan.ok(number, &["ring", "wait", "--timeout", "120s"]);
+        cluster.ok(number, &["ring", "wait", "--timeout", "120s"]);
     }
-    let shown: Vec<Value> = (1..=5).map(|by| lan.ok(by, &["ring", "show"])).collect();
+    let shown: Vec<Value> = (1..=5)
+        .map(|by| cluster.ok(by, &["ring", "show"]))
+        .collect();
     assert!(
         shown.iter().all(|ring| *ring == shown[0]),
         "one history: {shown:?}"
     );
     assert_eq!(shown[0]["state"], "stable");
     for by in 1..=5 {
-        let weights = (weight(&lan, by, "n1"), weight(&lan, by, "n5"));
+        let weights = (weight(&cluster, by, "n1"), weight(&cluster, by, "n5"));
         assert_eq!(weights, (Some(1), Some(2)), "as n{by} sees it");
     }
     // The minority's plan was made for a ring that has since been replaced.
-    let late = lan.run(1, &["ring", "commit", &lost]);
+    let late = cluster.run(1, &["ring", "commit", &lost]);
     assert_eq!(late.exit, 6, "{}", late.json);
     assert_eq!(late.json["error"]["code"], "conflict", "{}", late.json);
 }

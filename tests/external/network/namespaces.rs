@@ -46,28 +46,28 @@ impl NetnsCluster {
     /// Configures a node for each entry of `sites`. Starts the first `initial_members` nodes as a cluster,
     /// and waits until they are up. Use [`Self::start_nodes`] to start the others.
     pub(crate) fn in_sites(sites: &[&str], initial_members: usize) -> Self {
-        static LANS: AtomicU32 = AtomicU32::new(0);
-        let number = LANS.fetch_add(1, Ordering::Relaxed);
+        static NEXT_CLUSTER_NUMBER: AtomicU32 = AtomicU32::new(0);
+        let number = NEXT_CLUSTER_NUMBER.fetch_add(1, Ordering::Relaxed);
         remove_orphans();
-        let mut lan = Self {
+        let mut cluster = Self {
             dir: tempfile::tempdir().expect("a directory for the test"),
             name: format!("{NETNS_PREFIX}{}-{number}", std::process::id()),
             nodes: Vec::new(),
         };
-        if let Err(problem) = lan.create_network(sites.len()) {
+        if let Err(problem) = cluster.create_network(sites.len()) {
             panic!("this test needs root and `ip` (Debian: apt-get install iproute2): {problem}");
         }
-        lan.write_configs(sites, initial_members);
-        lan.start_nodes(initial_members);
-        lan.wait_until_all_are_up();
+        cluster.write_configs(sites, initial_members);
+        cluster.start_nodes(initial_members);
+        cluster.wait_until_all_are_up();
         // Wait for epoch 2, which records the ids of the data directories. Until then, a node that restarts
         // in a network partition cannot prove that it still has its data, and serves no requests.
         for number in 1..=initial_members {
             wait_until(&format!("n{number} knows the data directories"), || {
-                lan.run(number, &["ring", "show"]).json["epoch"].as_u64() >= Some(2)
+                cluster.run(number, &["ring", "show"]).json["epoch"].as_u64() >= Some(2)
             });
         }
-        lan
+        cluster
     }
 
     /// Starts the next `count` nodes.

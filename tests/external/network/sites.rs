@@ -26,10 +26,10 @@ const MARKER: &str = "Qz7xK2mWv9pLr4Tj";
 const WRITE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Retries an idempotent command through a node until it succeeds.
-fn retry(lan: &NetnsCluster, node: usize, line: &str) -> Value {
+fn retry(cluster: &NetnsCluster, node: usize, line: &str) -> Value {
     let line = format!("{line} --timeout 60s");
     wait_until(&format!("`{line}` succeeds at n{node}"), || {
-        lan.run(node, &words(&line)).result()
+        cluster.run(node, &words(&line)).result()
     })
 }
 
@@ -43,8 +43,8 @@ fn get(shell: &mut JsonRepl, key: &str, quorum: &str) -> BTreeSet<String> {
 }
 
 /// Checks that the site of `node` has each key, with the marker as its value.
-fn assert_has_keys(lan: &NetnsCluster, node: usize, keys: &[String]) {
-    let mut shell = lan.shell(node);
+fn assert_has_keys(cluster: &NetnsCluster, node: usize, keys: &[String]) {
+    let mut shell = cluster.shell(node);
     for key in keys {
         let found = get(&mut shell, key, "--r 2 --pr 2");
         assert_eq!(found, [MARKER.to_owned()].into(), "{key} at n{node}");
@@ -52,15 +52,15 @@ fn assert_has_keys(lan: &NetnsCluster, node: usize, keys: &[String]) {
 }
 
 /// Writes a few keys through each node of a site, and reads them at R = 2 through the next node.
-fn write_and_read(lan: &NetnsCluster, site: RangeInclusive<usize>, when: &str) -> Vec<String> {
+fn write_and_read(cluster: &NetnsCluster, site: RangeInclusive<usize>, when: &str) -> Vec<String> {
     let mut written = Vec::new();
     for (node, next) in site.clone().zip(site.cycle().skip(1)) {
-        let mut shell = lan.shell(node);
+        let mut shell = cluster.shell(node);
         let keys: Vec<String> = (0..5).map(|key| format!("{when}-{node}-{key}")).collect();
         for key in &keys {
             put(&mut shell, key, MARKER, None);
         }
-        assert_has_keys(lan, next, &keys);
+        assert_has_keys(cluster, next, &keys);
         written.extend(keys);
     }
     written
@@ -70,35 +70,35 @@ fn write_and_read(lan: &NetnsCluster, site: RangeInclusive<usize>, when: &str) -
 /// heals, both sites have every acknowledged write without a manual repair.
 #[test]
 fn partitioned_sites_serve_alone_and_converge_after_heal() {
-    let mut lan = NetnsCluster::in_sites(&SITES, 6);
-    let (context, _) = put(&mut lan.shell(1), "both", "before", None);
-    retry(&lan, 1, "cluster wait-converged");
+    let mut cluster = NetnsCluster::in_sites(&SITES, 6);
+    let (context, _) = put(&mut cluster.shell(1), "both", "before", None);
+    retry(&cluster, 1, "cluster wait-converged");
 
-    lan.split(&[4, 5, 6]);
-    let mut written = [EU, US].map(|site| write_and_read(&lan, site, "cut"));
-    lan.restart_all();
+    cluster.split(&[4, 5, 6]);
+    let mut written = [EU, US].map(|site| write_and_read(&cluster, site, "cut"));
+    cluster.restart_all();
     for (site, written) in [EU, US].into_iter().zip(&mut written) {
-        lan.wait_until_up(*site.start(), &site.clone().collect::<Vec<_>>());
+        cluster.wait_until_up(*site.start(), &site.clone().collect::<Vec<_>>());
         site.clone()
-            .for_each(|node| drop(retry(&lan, node, "cluster status")));
+            .for_each(|node| drop(retry(&cluster, node, "cluster status")));
         let node = *site.start();
         let name = SITES[site.start() - 1];
-        assert_has_keys(&lan, node, written);
-        written.extend(write_and_read(&lan, site, "restarted"));
-        let mut shell = lan.shell(node);
+        assert_has_keys(&cluster, node, written);
+        written.extend(write_and_read(&cluster, site, "restarted"));
+        let mut shell = cluster.shell(node);
         put(&mut shell, "both", name, Some(&context));
         assert_eq!(get(&mut shell, "both", "--pr 2"), [name.to_owned()].into());
         let far = shell.call("get default both --sites all --timeout 1s");
         assert_eq!(far["error"]["code"], "unavailable", "{far}");
     }
 
-    lan.heal();
-    lan.wait_until_all_are_up();
-    retry(&lan, 4, "cluster wait-converged");
+    cluster.heal();
+    cluster.wait_until_all_are_up();
+    retry(&cluster, 4, "cluster wait-converged");
     // Reads stay within their site, so read repair cannot hide a write that anti-entropy has missed.
     for node in [1, 4] {
-        assert_has_keys(&lan, node, &written.concat());
-        let both = get(&mut lan.shell(node), "both", "--pr 2");
+        assert_has_keys(&cluster, node, &written.concat());
+        let both = get(&mut cluster.shell(node), "both", "--pr 2");
         assert_eq!(both, ["eu", "us"].map(str::to_owned).into());
     }
 }
@@ -113,7 +113,7 @@ impl Drop for StopOnDrop<'_> {
 }
 
 /// Stages changes and commits them, while a client of each site writes new keys. Returns these keys.
-fn change_under_load(lan: &NetnsCluster, name: &str, changes: &[&str]) -> Vec<String> {
+fn change_under_load(cluster: &NetnsCluster, name: &str, changes: &[&str]) -> Vec<String> {
     let stop = AtomicBool::new(false);
     let written = Mutex::new(Vec::new());
     let count = || written.lock().expect("no writer has failed").len();
@@ -122,7 +122,7 @@ fn change_under_load(lan: &NetnsCluster, name: &str, changes: &[&str]) -> Vec<St
         wait_until("more writes are acknowledged", || count() >= goal);
     };
     let write = |node: usize| {
-        let mut shell = lan.shell(node);
+        let mut shell = cluster.shell(node);
         for number in (0..).take_while(|_: &u32| !stop.load(Ordering::Relaxed)) {
             let key = format!("{name}-{node}-{number}");
             put(&mut shell, &key, MARKER, None);
@@ -136,28 +136,34 @@ fn change_under_load(lan: &NetnsCluster, name: &str, changes: &[&str]) -> Vec<St
         scope.spawn(|| write(5));
         progress();
         for change in changes {
-            lan.ok(1, &words(&format!("{change} --timeout 60s")));
+            cluster.ok(1, &words(&format!("{change} --timeout 60s")));
         }
-        commit(lan);
+        commit(cluster);
         progress();
     });
     written.into_inner().expect("no writer has failed")
 }
 
-fn commit(lan: &NetnsCluster) {
-    lan.ok(
+fn commit(cluster: &NetnsCluster) {
+    cluster.ok(
         1,
-        &["ring", "commit", &plan_digest(lan, 1), "--timeout", "60s"],
+        &[
+            "ring",
+            "commit",
+            &plan_digest(cluster, 1),
+            "--timeout",
+            "60s",
+        ],
     );
-    lan.ok(1, &["ring", "wait", "--timeout", "5m"]);
+    cluster.ok(1, &["ring", "wait", "--timeout", "5m"]);
 }
 
 /// Compacts all nodes, and returns whether each node's files contain `MARKER`. Ignores the engine's journal,
 /// which retains deleted records until it is full.
-fn nodes_with_marker(lan: &NetnsCluster) -> [bool; 6] {
-    retry(lan, 1, "compact");
+fn nodes_with_marker(cluster: &NetnsCluster) -> [bool; 6] {
+    retry(cluster, 1, "compact");
     [1, 2, 3, 4, 5, 6].map(|node| {
-        let files = files_containing(&lan.dir(node), MARKER);
+        let files = files_containing(&cluster.dir(node), MARKER);
         let mut kinds = files.iter().map(|file| file.extension());
         kinds.any(|kind| kind.is_none_or(|kind| kind != "jnl"))
     })
@@ -167,43 +173,43 @@ fn nodes_with_marker(lan: &NetnsCluster) -> [bool; 6] {
 /// acknowledged writes and deletes all its records.
 #[test]
 fn site_is_added_and_removed_under_load() {
-    let mut lan = NetnsCluster::in_sites(&SITES, 3);
-    let mut written = write_and_read(&lan, EU, "before");
-    lan.start_nodes(3);
-    retry(&lan, 1, "ring stage join n4 n5 n6");
+    let mut cluster = NetnsCluster::in_sites(&SITES, 3);
+    let mut written = write_and_read(&cluster, EU, "before");
+    cluster.start_nodes(3);
+    retry(&cluster, 1, "ring stage join n4 n5 n6");
     for node in US {
-        retry(&lan, node, "cluster status");
+        retry(&cluster, node, "cluster status");
     }
     let add = [
         "ring stage placement world eu=3,us=3",
         "bucket set default --placement world",
     ];
-    written.extend(change_under_load(&lan, "adding", &add));
-    retry(&lan, 1, "cluster wait-converged");
-    assert_eq!(nodes_with_marker(&lan), [true; 6]);
+    written.extend(change_under_load(&cluster, "adding", &add));
+    retry(&cluster, 1, "cluster wait-converged");
+    assert_eq!(nodes_with_marker(&cluster), [true; 6]);
 
-    lan.split(&[4, 5, 6]);
-    assert_has_keys(&lan, 4, &written);
-    written.extend(write_and_read(&lan, US, "cut"));
-    lan.heal();
-    lan.wait_until_all_are_up();
+    cluster.split(&[4, 5, 6]);
+    assert_has_keys(&cluster, 4, &written);
+    written.extend(write_and_read(&cluster, US, "cut"));
+    cluster.heal();
+    cluster.wait_until_all_are_up();
 
     // The nodes leave in a second step, because `compact` reaches only members.
     let remove = ["ring stage placement world eu=3"];
-    written.extend(change_under_load(&lan, "removing", &remove));
+    written.extend(change_under_load(&cluster, "removing", &remove));
     wait_until("only eu has records", || {
-        let found = nodes_with_marker(&lan);
+        let found = nodes_with_marker(&cluster);
         (found == SITES.map(|site| site == "eu"))
             .then_some(())
             .ok_or(found)
     });
     for node in US {
-        lan.ok(
+        cluster.ok(
             1,
             &words(&format!("ring stage leave n{node} --timeout 60s")),
         );
     }
-    commit(&lan);
-    lan.split(&[4, 5, 6]);
-    assert_has_keys(&lan, 1, &written);
+    commit(&cluster);
+    cluster.split(&[4, 5, 6]);
+    assert_has_keys(&cluster, 1, &written);
 }

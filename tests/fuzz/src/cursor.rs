@@ -8,8 +8,8 @@ use quorate_core::{
     cluster::buckets::Catalogue,
     cursor_position,
     storage::{
-        index,
         scan::{ScanOrder, StoreRange},
+        secondary_index,
     },
 };
 use quorate_wire::{
@@ -17,8 +17,8 @@ use quorate_wire::{
 };
 
 use crate::{
-    cluster::{INITIAL_CONFIG, MemoryCluster},
-    requests,
+    in_memory_cluster::{INITIAL_CONFIG, MemoryCluster},
+    seed_requests,
 };
 
 const FEED: u8 = 0;
@@ -67,8 +67,8 @@ fn with_checksum(kind: u8, body: &[u8]) -> Option<Bytes> {
         .unwrap();
     let id = bucket.info.indexes[0].id;
     let terms = StoreRange {
-        start: index::term_prefix(id, b"a").into(),
-        end: index::term_prefix(id, b"z").into(),
+        start: secondary_index::term_prefix(id, b"a").into(),
+        end: secondary_index::term_prefix(id, b"z").into(),
     };
     let scope = match kind {
         FEED => CursorScope::Feed("a"),
@@ -86,11 +86,11 @@ fn request(kind: u8, cursor: Bytes) -> Request {
     match kind {
         FEED => Request::Feed(FeedRequest {
             cursor,
-            ..requests::feed()
+            ..seed_requests::feed()
         }),
         LISTING => Request::Keys(KeysRequest {
             cursor,
-            ..requests::keys()
+            ..seed_requests::keys()
         }),
         _ => {
             let range = QueryRange {
@@ -101,7 +101,7 @@ fn request(kind: u8, cursor: Bytes) -> Request {
             Request::Query(QueryRequest {
                 cursor,
                 range,
-                ..requests::query()
+                ..seed_requests::query()
             })
         }
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use bytes::{Bytes, BytesMut};
 use data_encoding::HEXLOWER;
 use quorate_core::message::{
-    Message, anti_entropy::TreeMessage, hint::HintMessage, strong::StrongRequest, wire,
+    Message, anti_entropy::TreeMessage, hint::HintMessage, strong_paxos::StrongRequest, wire,
 };
 use quorate_wire::{
     Frame, FrameError, FrameReader, Hello, Request, Response, decode_body,
@@ -14,8 +14,8 @@ use quorate_wire::{
 use serde::de::IgnoredAny;
 
 use crate::{
-    cluster::{InFlightMessage, MemoryCluster},
-    record, requests,
+    in_memory_cluster::{InFlightMessage, MemoryCluster},
+    record, seed_requests,
 };
 
 /// A frame of each kind of message.
@@ -42,7 +42,7 @@ pub(crate) fn stream_seeds() -> Vec<Vec<u8>> {
     frame::append(&mut hello, kind::HELLO, 0, &Hello::new(1, "fuzz", 0)).unwrap();
     let mut seeds = vec![hello.to_vec()];
     let mut cluster = MemoryCluster::new();
-    for request in requests::samples() {
+    for request in seed_requests::samples() {
         seeds.push(encode_request(&request));
         seeds.push(encode_response(&cluster.execute(request)));
     }
@@ -76,7 +76,7 @@ pub(crate) fn client_seeds() -> Vec<Vec<u8>> {
         bytes.extend(&encode_request(request)[HEADER_BYTES..]);
         bytes
     };
-    let samples = requests::samples();
+    let samples = seed_requests::samples();
     samples
         .iter()
         .map(|request| [pack(request), pack(&samples[1])].concat())
@@ -89,7 +89,7 @@ pub(crate) fn fuzz_peer(input: &[u8]) -> Option<()> {
     let (&[sample, earlier], body) = input.split_first_chunk()?;
     let mut message = decode_message(body)?;
     repair_checksums(&mut message);
-    let request = requests::samples().into_iter().nth(sample.into())?;
+    let request = seed_requests::samples().into_iter().nth(sample.into())?;
     let mut cluster = MemoryCluster::new();
     cluster.start_request(request);
     for _ in 0..earlier {
@@ -114,7 +114,7 @@ pub(crate) fn peer_seeds() -> Vec<Vec<u8>> {
     let seed = |head: [u8; 2], frame: &[u8]| [&head, &frame[HEADER_BYTES..]].concat();
     let mut seeds: Vec<_> = golden_frames().map(|frame| seed([0, 0], &frame)).collect();
     let mut sizes = BTreeSet::new();
-    for (sample, request) in (0..).zip(requests::samples()) {
+    for (sample, request) in (0..).zip(seed_requests::samples()) {
         let mut cluster = MemoryCluster::new();
         cluster.start_request(request);
         for earlier in 0..32 {
@@ -173,7 +173,7 @@ fn split_frames(input: &[u8], chunk_bytes: usize) -> (Vec<Frame>, Option<FrameEr
     let mut reader = FrameReader::for_requests();
     let mut frames = Vec::new();
     for chunk in input.chunks(chunk_bytes) {
-        reader.feed(Bytes::copy_from_slice(chunk));
+        reader.push_bytes(Bytes::copy_from_slice(chunk));
         while let Some(frame) = reader.next_frame().transpose() {
             match frame {
                 Ok(frame) => frames.push(frame),

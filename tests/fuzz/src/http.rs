@@ -12,7 +12,7 @@ use quorate_harness::{
     embedded_cluster::{EmbeddedCluster, EmbeddedNode},
     wait_until,
 };
-use quorate_server::access::token::Claims;
+use quorate_server::access::bearer_token::Claims;
 
 /// The response timeout. It is short while fuzzing, because a long poll could block for minutes.
 const TIMEOUT: Duration = if cfg!(test) {

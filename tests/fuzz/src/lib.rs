@@ -12,16 +12,16 @@
     reason = "anything unexpected is a finding"
 )]
 
-mod cluster;
+mod backup_manifest;
 mod cursor;
 mod frames;
 mod http;
+mod in_memory_cluster;
 mod json;
-mod manifest;
 mod record;
 mod redis;
-mod requests;
-mod sizes;
+mod seed_requests;
+mod size_amplification;
 
 use std::fs;
 
@@ -50,8 +50,8 @@ pub static TARGETS: [FuzzTarget; 12] = [
     FuzzTarget::new("resp", redis::resp, redis::resp_seeds),
     FuzzTarget::new("lua", redis::lua, Vec::new),
     FuzzTarget::new("rdb", redis::rdb, redis::rdb_seeds),
-    FuzzTarget::new("manifest", manifest::run, Vec::new),
-    FuzzTarget::new("sizes", sizes::run, sizes::seeds),
+    FuzzTarget::new("manifest", backup_manifest::run, Vec::new),
+    FuzzTarget::new("sizes", size_amplification::run, size_amplification::seeds),
 ];
 
 impl FuzzTarget {

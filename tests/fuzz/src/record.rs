@@ -7,15 +7,15 @@ use data_encoding::HEXLOWER;
 use quorate_core::{
     cluster::buckets::Catalogue,
     message::Message,
-    storage::{BucketId, RecordKey, chunks, format},
+    storage::{BucketId, RecordKey, format, record_chunks},
 };
 use quorate_harness::workspace;
 use quorate_ring::ClusterConfig;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{
-    cluster::{INITIAL_CONFIG, MemoryCluster},
-    requests::{self, NOW_MS},
+    in_memory_cluster::{INITIAL_CONFIG, MemoryCluster},
+    seed_requests::{self, NOW_MS},
 };
 
 const KEY: RecordKey = RecordKey::new(1, BucketId(1), Bytes::from_static(b"k"));
@@ -38,8 +38,8 @@ pub(crate) fn run(input: &[u8]) -> Option<()> {
     }
     let bytes = with_checksums(&KEY, input);
     // The store reads the chunk list before the record is validated.
-    chunks::keys(b"k", &bytes).for_each(drop);
-    let (mut record, base) = format::decode_with_base(&KEY, &bytes).ok()?;
+    record_chunks::chunk_keys(b"k", &bytes).for_each(drop);
+    let (mut record, base) = format::decode_record_or_delta(&KEY, &bytes).ok()?;
     if base.is_empty() {
         assert_eq!(format::encode(&KEY, &record), bytes);
         let same = record.version_set.clone();
@@ -63,7 +63,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         seeds.push(HEXLOWER.decode(text.trim_ascii()).unwrap());
     }
     let mut cluster = MemoryCluster::new();
-    for request in requests::samples() {
+    for request in seed_requests::samples() {
         cluster.start_request(request);
         while let Some(next) = cluster.network.front() {
             if let Message::Replicate { record, .. } = &next.message {

@@ -6,14 +6,14 @@ use bytes::{Bytes, BytesMut};
 use quorate_harness::workspace;
 use quorate_redis::{
     Env,
-    command::{COMMANDS, find},
+    command::{COMMANDS, lookup_and_check_arity},
     rdb::{ImportTarget, SnapshotEntry, SnapshotReader},
     resp::{Argv, Encoder, Parser, Reply},
     script::{Script, ScriptCall},
     value::{KeyState, Value},
 };
 
-use crate::requests::NOW_MS;
+use crate::seed_requests::NOW_MS;
 
 /// The size limit of values and replies. Larger ones would only slow the fuzzer down.
 const BYTES_MAX: usize = 10_000;
@@ -24,8 +24,10 @@ pub(crate) fn resp(input: &[u8]) -> Option<()> {
     assert_eq!(whole, parse(input, 7));
     let mut state = KeyState::default();
     for args in whole.0 {
-        let Ok(command) = find(&args) else { continue };
-        let Some(step) = args.get(2..).and_then(|rest| command.step(rest)) else {
+        let Ok(command) = lookup_and_check_arity(&args) else {
+            continue;
+        };
+        let Some(step) = args.get(2..).and_then(|rest| command.to_key_command(rest)) else {
             continue;
         };
         encode(step.run(&mut state, &mut env()));
@@ -56,7 +58,7 @@ pub(crate) fn lua(input: &[u8]) -> Option<()> {
     };
     let mut state = KeyState::default();
     encode(call.run(&mut state, &mut env()));
-    assert!(call.writes() || state == KeyState::default());
+    assert!(call.may_write() || state == KeyState::default());
     check_storable(&state)
 }
 
@@ -90,7 +92,7 @@ fn convert(snapshot: &[u8], target: ImportTarget) -> Option<()> {
     let mut reader = SnapshotReader::new(BufReader::with_capacity(61, snapshot)).ok()?;
     while let Some(entry) = reader.next_entry().ok()? {
         if let SnapshotEntry::Key(key) = entry {
-            let converted = target.convert(&mut reader, &key, |record| {
+            let converted = target.convert_key(&mut reader, &key, |record| {
                 assert!(record.value.len() <= target.value_bytes_max);
                 assert!(Value::decode(&record.value).is_some());
             });
@@ -125,7 +127,7 @@ fn env() -> Env {
 
 fn encode(reply: Reply) {
     for version in [2, 3] {
-        Encoder::new(reply.clone(), version).fill(&mut BytesMut::new(), BYTES_MAX);
+        Encoder::new(reply.clone(), version).encode_next_chunk(&mut BytesMut::new(), BYTES_MAX);
     }
 }
 

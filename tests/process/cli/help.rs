@@ -99,9 +99,9 @@ fn usage_errors_suggest_next_command() {
             .env_remove("QUORATE_PROFILE")
             .output()
             .unwrap();
-        let said = String::from_utf8_lossy(&output.stderr);
-        assert_eq!(output.status.code(), Some(2), "{said}");
-        assert!(said.contains(advice), "{args:?}: {said}");
+        let message = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.code(), Some(2), "{message}");
+        assert!(message.contains(advice), "{args:?}: {message}");
     }
 }
 
@@ -114,8 +114,8 @@ fn usage_errors_honour_json_output() {
     ] {
         let mut command = Command::new(quorate());
         let output = command.args(args).output().unwrap();
-        let said = String::from_utf8(output.stdout).unwrap();
-        assert!(said.starts_with("{\"error\":"), "{args:?}: {said}");
+        let message = String::from_utf8(output.stdout).unwrap();
+        assert!(message.starts_with("{\"error\":"), "{args:?}: {message}");
     }
 }
 

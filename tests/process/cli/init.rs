@@ -342,7 +342,7 @@ fn init_writes_sites_zones_and_aliases_without_overwriting() {
         "init a.example,site=eu,zone=x 10.0.0.2,site=us --alias db.example --data-dir /srv/db";
     assert_eq!(run(init).json["nodes"][1]["dir"], "cluster/n2");
     let config = read_config(&dir.path().join("cluster/a/node.toml")).unwrap();
-    let own = config.own_member().unwrap();
+    let own = config.own_ring_member().unwrap();
     assert_eq!(
         [own.address, own.site, own.zone],
         ["a.example:7400", "eu", "x"]

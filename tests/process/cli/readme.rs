@@ -38,9 +38,9 @@ pub(super) fn parse_steps(block: &str) -> Vec<ConsoleStep<'_>> {
     steps
 }
 
-/// True if `text` matches `shown`, where each `…` stands for any text.
-pub(super) fn matches_pattern(text: &str, shown: &str) -> bool {
-    let mut parts = shown.split('…');
+/// True if `text` matches `pattern`, where each `…` stands for any text.
+pub(super) fn matches_pattern(text: &str, pattern: &str) -> bool {
+    let mut parts = pattern.split('…');
     let first = parts.next().unwrap();
     let Some(mut rest) = text.strip_prefix(first) else {
         return false;

@@ -1,26 +1,26 @@
 //! Clients of the library and Redis clients, while nodes are killed, paused, moved and restored.
 
 mod address_change;
+mod client_examples;
 mod client_library;
 mod counters;
 mod data_directories;
 mod delayed_writes;
 #[cfg(feature = "rocksdb")]
-mod engines;
-mod examples;
+mod engine_migration;
 mod feed_mirror;
 mod linearizability;
 mod machine_replacement;
+mod quarantined_records;
 mod redis;
-mod redis_bounds;
 mod redis_contention;
 mod redis_failover;
 mod redis_pagination;
+mod redis_user_limits;
 mod redis_writes;
 mod request_batching;
 mod ring_change_failover;
 mod rolling_restart;
-mod salvage;
 mod sites;
 mod strong_keys;
 

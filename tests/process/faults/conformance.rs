@@ -5,7 +5,7 @@
 //!
 //! `QUORATE_LIBRARIES` lists the libraries (default: `rust`). `ONLY` selects cases by a part of their title.
 
-mod proxy;
+mod fault_proxy;
 mod rust_driver;
 
 use std::{env, process::Command, thread, time::Duration};
@@ -18,7 +18,7 @@ use quorate_harness::{
 use serde_json::{Map, Value, json};
 use tokio::runtime::Runtime;
 
-use self::{proxy::FaultProxy, rust_driver::RustDriver};
+use self::{fault_proxy::FaultProxy, rust_driver::RustDriver};
 
 enum Driver {
     Rust(RustDriver),

@@ -1,6 +1,6 @@
 //! The HTTP interface at its limits, and on a disk that hangs.
 
 mod abandoned_requests;
-mod capacity;
+mod connection_limits;
 mod floods;
-mod hanging_reads;
+mod hanging_disk_reads;

@@ -1,8 +1,8 @@
 //! The load generator with faults, ring changes under load, and the memory limit of a node.
 
-mod bench_peers;
 mod bench_quorums;
-mod churn;
+mod bench_store_comparison;
+mod membership_churn;
 mod memory;
 
 use quorate_harness::DevCluster;

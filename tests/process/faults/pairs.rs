@@ -96,13 +96,13 @@ fn run(fault: Fault, state: State, engine: &str) {
     let availability = if has_one_victim { Required } else { Optional };
     data.write(2, availability);
     poll_status(&dev, "the nodes have hit the fault", |status| {
-        let is_met = disks.iter().all(|disk| disk.has_hit_fault(status));
-        if !is_met {
+        let has_hit_fault = disks.iter().all(|disk| disk.has_hit_fault(status));
+        if !has_hit_fault {
             // Compact as well, because nothing else reads a block whose rows have all been overwritten.
             dev.run(&words("scrub --timeout 3s"));
             dev.run(&words("compact --timeout 3s"));
         }
-        is_met
+        has_hit_fault
     });
     data.check(2, availability);
 
@@ -232,7 +232,7 @@ fn try_commit(dev: &DevCluster) {
 }
 
 fn is_healthy(status: &Value, members: u16) -> bool {
-    let is_whole = |node: &Value| {
+    let is_node_healthy = |node: &Value| {
         let mut conditions = node["conditions"].as_array().unwrap().iter();
         node["state"] == "up"
             && node["version"] != ""
@@ -241,7 +241,7 @@ fn is_healthy(status: &Value, members: u16) -> bool {
             && node["stalls"] == json!([])
             && conditions.all(|condition| condition["kind"] == "corruption_found")
     };
-    status["nodes"]
-        .as_array()
-        .is_some_and(|nodes| nodes.len() == usize::from(members) && nodes.iter().all(is_whole))
+    status["nodes"].as_array().is_some_and(|nodes| {
+        nodes.len() == usize::from(members) && nodes.iter().all(is_node_healthy)
+    })
 }

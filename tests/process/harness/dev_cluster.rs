@@ -18,9 +18,9 @@ use crate::{
     binaries::quorate_bench,
     command::{CliResult, isolated_command, parse_output, quorate_in, words},
     http::HttpClient,
+    orphan_cleanup::Watchdog,
     ports::Ports,
     wait::{WAIT_MAX, wait_until, wait_until_async},
-    watchdog::Watchdog,
 };
 
 /// A cluster of `quorate dev` in a temporary directory. Its nodes are numbered from 1.

@@ -21,8 +21,8 @@ use quorate_client::{
 };
 use quorate_ring::Ring;
 use quorate_server::{
-    ExitReason, ServeError, StopHandle, access::token::SigningKey, config::NodeConfig, read_config,
-    serve_embedded, view::text::hex,
+    ExitReason, ServeError, StopHandle, access::bearer_token::SigningKey, config::NodeConfig,
+    read_config, serve_embedded, view::text_formats::hex,
 };
 use quorate_wire::{
     Frame, FrameReader, Hello, HelloReply, Request, Response, RingReply, decode_body,
@@ -215,7 +215,7 @@ impl EmbeddedNode {
 
     /// Begins a graceful stop, as SIGTERM does.
     pub fn request_stop(&self) {
-        self.stop.gracefully();
+        self.stop.stop_gracefully();
     }
 
     /// Stops the node gracefully, and waits for it to exit.
@@ -227,7 +227,7 @@ impl EmbeddedNode {
 
 impl Drop for EmbeddedNode {
     fn drop(&mut self) {
-        self.stop.now();
+        self.stop.stop_immediately();
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
         }
@@ -325,7 +325,7 @@ impl FrameClient {
             }
             let chunk = self.recv.read_chunk(1 << 20, true).await;
             match chunk.map_err(|error| error.to_string())? {
-                Some(chunk) => self.reader.feed(chunk.bytes),
+                Some(chunk) => self.reader.push_bytes(chunk.bytes),
                 None => return Err("the node ended the stream".to_owned()),
             }
         }

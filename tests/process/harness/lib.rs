@@ -22,10 +22,10 @@ pub mod embedded_cluster;
 pub mod engine_files;
 mod engines;
 pub mod http;
+mod orphan_cleanup;
 mod ports;
 pub mod redis;
 mod wait;
-mod watchdog;
 
 pub use binaries::{example, quorate, quorate_bench, workspace};
 pub use command::{

@@ -198,7 +198,7 @@ impl GossipWorld {
     /// Returns how many other nodes consider node `about` down.
     pub(crate) fn down_observer_count(&self, about: usize) -> usize {
         let others = self.nodes.iter().enumerate().filter(|(by, _)| *by != about);
-        let opinions = others.filter_map(|(_, node)| node.as_ref()?.state(node_id(about)));
+        let opinions = others.filter_map(|(_, node)| node.as_ref()?.member_state(node_id(about)));
         opinions.filter(|state| *state == MemberState::Down).count()
     }
 

@@ -4,7 +4,7 @@
 use quorate_wire::{BucketChange, BucketOptions, Mode, Request, Response};
 
 use crate::{
-    clients::{operator::EXTRA_PLACEMENT, workload::Call},
+    clients::{ring_change_operator::EXTRA_PLACEMENT, workload::Call},
     options::{
         Options,
         sites::{PLACEMENT, STRONG_PLACEMENT},

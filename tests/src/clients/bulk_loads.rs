@@ -13,7 +13,7 @@ use quorate_wire::{
 };
 
 use crate::{
-    clients::{ids_and_affinity::ClientHabits, workload::Call},
+    clients::{op_ids_and_node_affinity::ClientBehaviour, workload::Call},
     faults::nemesis::Corruption,
     options::Options,
     oracle::{
@@ -34,7 +34,7 @@ const MODES: [Mode; 4] = [Mode::Siblings, Mode::Lww, Mode::Document, Mode::Count
 #[derive(Debug)]
 pub(crate) struct BulkLoadClients {
     rng: Rng,
-    callers: ClientHabits,
+    callers: ClientBehaviour,
     is_on: bool,
     bulk_load: Option<BulkLoad>,
     mode: Mode,
@@ -54,7 +54,7 @@ impl BulkLoadClients {
             is_on: options.bucket_interval.is_some() && rng.chance(600_000)
                 || options.sites.is_on() && rng.chance(250_000),
             rng,
-            callers: ClientHabits::new(options, 0x5a9c),
+            callers: ClientBehaviour::new(options, 0x5a9c),
             bulk_load: None,
             // Outside LWW mode, a wrong cluster time can make every write look like an expired retry.
             mode: if options.keeps_true_time() {
@@ -112,7 +112,7 @@ impl BulkLoadClients {
         let oldest = info.kept().last().map(|kept| kept.contents.clone());
         let is_complete = self.next_missing_key().is_none();
         let ticket = self.bulk_load.as_ref().map(|bulk_load| bulk_load.ticket);
-        BucketChange::BulkLoad(match (self.rng.index(10), ticket, oldest) {
+        BucketChange::Load(match (self.rng.index(10), ticket, oldest) {
             (0, _, Some(oldest)) => {
                 self.oracle.freed.insert(oldest.clone());
                 BulkLoadChange::Free(oldest)

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use quorate_core::{
-    effect::api::Moment,
+    effect::node_io::ClockReading,
     node::Node,
     storage::{RecordKey, Table, format},
 };
@@ -20,7 +20,7 @@ use quorate_wire::{
 use self::set_members::{MemberRead, SET_KEY, SetMembers};
 use crate::{
     clients::{
-        ids_and_affinity::{ClientHabits, ClientOpId},
+        op_ids_and_node_affinity::{ClientBehaviour, ClientOpId},
         workload::{Call, CallOutcome},
     },
     faults::nemesis::Fault,
@@ -32,7 +32,7 @@ use crate::{
     },
     world::{
         Event, World,
-        key_layout::{COUNTER_BUCKET, SET_BUCKET, TOKEN_SEED},
+        key_owners::{COUNTER_BUCKET, SET_BUCKET, TOKEN_SEED},
         rng::{Rng, nanos},
     },
 };
@@ -77,7 +77,7 @@ struct Operation {
 #[derive(Debug)]
 pub(crate) struct CounterClients {
     rng: Rng,
-    callers: ClientHabits,
+    callers: ClientBehaviour,
     operations: Vec<Operation>,
     /// Maps the operation id of each write to its index in `operations`.
     ops_by_id: BTreeMap<u128, usize>,
@@ -120,7 +120,7 @@ impl CounterClients {
     pub(crate) fn new(options: &Options) -> Self {
         Self {
             rng: Rng::new(options.seed, 0xc0c1),
-            callers: ClientHabits::new(options, 0xc0c9),
+            callers: ClientBehaviour::new(options, 0xc0c9),
             operations: Vec::new(),
             ops_by_id: BTreeMap::new(),
             counters: vec![Vec::new(); ACTIVE_KEYS],
@@ -169,9 +169,9 @@ impl CounterClients {
     }
 
     /// Records the node's time estimate if it does not know cluster time. It dates increments with that.
-    pub(crate) fn record_guessed_time(&mut self, machine: &Node, now: Moment) {
+    pub(crate) fn record_guessed_time(&mut self, machine: &Node, now: ClockReading) {
         let view = machine.view();
-        if view.time_ms(now).is_none() {
+        if view.cluster_time_ms(now).is_none() {
             self.guessed_time_ms = self.guessed_time_ms.max(view.estimated_time_ms(now));
         }
     }
@@ -405,11 +405,7 @@ impl World {
                 || renews && matches!(error.code, ErrorCode::NotFound | ErrorCode::TooManySiblings)
                 || matches!(action, CounterAction::Reset(..)) && error.code == ErrorCode::Conflict;
             return is_expected.then_some(()).ok_or_else(|| {
-                Violation::new(
-                    sets::GUARANTEE,
-                    now,
-                    format!("{action:?} returned {error}"),
-                )
+                Violation::new(sets::GUARANTEE, now, format!("{action:?} returned {error}"))
             });
         }
         let since = has_majority.then_some(now);
@@ -483,7 +479,7 @@ impl World {
         let config = self.rings.newest();
         let catalogue =
             quorate_core::cluster::buckets::Catalogue::from_bytes(&config.buckets).ok()?;
-        let token = Token::of(TOKEN_SEED, COUNTER_BUCKET, key_name(counter).as_bytes());
+        let token = Token::for_key(TOKEN_SEED, COUNTER_BUCKET, key_name(counter).as_bytes());
         let owners = config
             .ring
             .owners(token, catalogue.find(COUNTER_BUCKET).ok()?.info.placement());

@@ -10,13 +10,13 @@ use quorate_core::storage::RecordKey;
 use quorate_ring::Token;
 use quorate_wire::{
     GetRequest, Name, QueryRange, QueryRequest, QuerySource, Request, Response, UpdateKind,
-    WriteRequest, name,
+    WriteRequest, record_name,
 };
 use serde_json::{Value, json};
 
 use crate::{
     clients::{
-        ids_and_affinity::{ClientHabits, ClientOpId},
+        op_ids_and_node_affinity::{ClientBehaviour, ClientOpId},
         workload::{Call, CallOutcome},
     },
     options::{OperationMix, Options},
@@ -29,7 +29,7 @@ use crate::{
     },
     world::{
         Event, World,
-        key_layout::{DOCUMENT_BUCKET, DOCUMENT_INDEX, TOKEN_SEED},
+        key_owners::{DOCUMENT_BUCKET, DOCUMENT_INDEX, TOKEN_SEED},
         rng::{Rng, nanos},
     },
 };
@@ -83,7 +83,7 @@ struct RecentRead {
 #[derive(Debug)]
 pub(crate) struct DocumentClients {
     rng: Rng,
-    callers: ClientHabits,
+    callers: ClientBehaviour,
     is_sorted: bool,
     mix: OperationMix,
     /// The chance per million that a document has a TTL.
@@ -140,7 +140,7 @@ impl DocumentClients {
     pub(crate) fn new(options: &Options) -> Self {
         Self {
             rng: Rng::new(options.seed, 0xd0c1),
-            callers: ClientHabits::new(options, 0xd0c2),
+            callers: ClientBehaviour::new(options, 0xd0c2),
             is_sorted: options.data.documents_sorted,
             mix: OperationMix::new(options),
             ttl_chance: match options.focus {
@@ -471,7 +471,7 @@ impl World {
 
     /// Records that a node has purged a tombstone. Ignores records that are not documents.
     pub(crate) fn record_document_purge(&mut self, key: &RecordKey) {
-        let (key, sort) = key.parts();
+        let (key, sort) = key.key_and_sort_key();
         if let Some(document) = self.documents.find_by_key(&key, &sort) {
             self.documents.all[document].purged_at = self.now;
         }
@@ -480,13 +480,13 @@ impl World {
     /// Corrupts one copy of a document. In a fixed ring, it is always the same owner's copy.
     fn corrupt_document(&mut self, document: usize) {
         let Name { key, sort } = self.documents.name(document);
-        let token = Token::of(TOKEN_SEED, DOCUMENT_BUCKET, &key);
+        let token = Token::for_key(TOKEN_SEED, DOCUMENT_BUCKET, &key);
         let owners = self.owners_of_token(DOCUMENT_BUCKET, token);
         let Some(bucket) = self.layout.document_bucket.filter(|_| owners.len() > 2) else {
             return;
         };
-        let stored = if bucket.is_sorted() {
-            name::encode_item(&key, &sort)
+        let stored = if bucket.is_sorted_bucket() {
+            record_name::encode_item(&key, &sort)
         } else {
             key
         };

@@ -18,7 +18,7 @@ use quorate_wire::{
 use serde_json::json;
 
 use crate::{
-    clients::{ids_and_affinity::ClientHabits, workload::CallOutcome},
+    clients::{op_ids_and_node_affinity::ClientBehaviour, workload::CallOutcome},
     options::{OperationMix, Options, sites::STRONG_PLACEMENT},
     oracle::{
         Violation,
@@ -91,7 +91,7 @@ struct ExpiringKey {
 #[derive(Debug)]
 pub(crate) struct ExpiryClients {
     rng: Rng,
-    callers: ClientHabits,
+    callers: ClientBehaviour,
     keys: Vec<ExpiringKey>,
     /// Maps each pending request's serial number to its key and, for a write, its index in `pending`.
     in_flight: BTreeMap<u64, (usize, Option<usize>)>,
@@ -254,7 +254,7 @@ impl ExpiryClients {
     pub(crate) fn new(options: &Options) -> Self {
         Self {
             rng: Rng::new(options.seed, 0x11f1),
-            callers: ClientHabits::new(options, 0x11f2),
+            callers: ClientBehaviour::new(options, 0x11f2),
             keys: Vec::new(),
             in_flight: BTreeMap::new(),
             keys_by_op_id: BTreeMap::new(),
@@ -490,13 +490,9 @@ impl World {
         }
         let holds_lease = key.is_lease && key.is_verified && key.reads.len() == 2;
         let checked = checked.map_err(|problem| {
-            let ExpiringKey {
-                model,
-                pending: sent,
-                ..
-            } = key;
+            let ExpiringKey { model, pending, .. } = key;
             let detail =
-                format!("{PREFIX}{number} during {during:?}: {problem}; {model:?}, {sent:?}");
+                format!("{PREFIX}{number} during {during:?}: {problem}; {model:?}, {pending:?}");
             Violation::new(GUARANTEE, self.now, detail)
         });
         let pause = if holds_lease {

@@ -16,7 +16,7 @@ use crate::{
     oracle::{CheckResult, feed, read_consistency::PendingRead},
     world::{
         Event, World,
-        key_layout::{COUNTER_BUCKET, DOCUMENT_BUCKET, SET_BUCKET, TOKEN_SEED},
+        key_owners::{COUNTER_BUCKET, DOCUMENT_BUCKET, SET_BUCKET, TOKEN_SEED},
         rng::Rng,
     },
 };
@@ -52,7 +52,7 @@ pub(crate) struct Consumer {
 impl Consumer {
     /// Returns whether the key is in this consumer's part of the feed.
     pub(crate) fn follows(&self, key: &[u8]) -> bool {
-        let token = Token::of(TOKEN_SEED, &self.request.bucket, key).get();
+        let token = Token::for_key(TOKEN_SEED, &self.request.bucket, key).get();
         self.request
             .part
             .and_then(FeedPart::tokens)
@@ -239,7 +239,7 @@ impl World {
         let consumer = &mut all[number];
         if consumer.request.cursor.is_empty() {
             consumer.snapshot_at = self.now;
-            consumer.snapshot_baseline = (self.rings.newest().retired_directories(None), starts);
+            consumer.snapshot_baseline = (self.rings.newest().retired_data_dir_count(None), starts);
             consumer.missed_log_head = self.rings.newest().phase == Phase::Moving;
             consumer
                 .rows

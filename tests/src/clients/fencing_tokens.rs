@@ -4,11 +4,11 @@
 use quorate_wire::{GetRequest, Request, WriteRequest};
 
 use crate::{
-    clients::{ids_and_affinity::ClientHabits, workload::Call},
+    clients::{op_ids_and_node_affinity::ClientBehaviour, workload::Call},
     options::Options,
     oracle::{
         fencing_tokens::{BUCKETS, FencingTokenOracle},
-        lost_ranges::UnrecoverableLosses,
+        lost_range_recovery::UnrecoverableLosses,
     },
     world::{Event, World, rng::Rng},
 };
@@ -33,7 +33,7 @@ enum TokenAction {
 #[derive(Debug)]
 pub(crate) struct TokenClients {
     rng: Rng,
-    callers: ClientHabits,
+    callers: ClientBehaviour,
     pub(crate) is_on: bool,
     pub(crate) oracle: FencingTokenOracle,
     pub(crate) losses: UnrecoverableLosses,
@@ -43,7 +43,7 @@ impl TokenClients {
     pub(crate) fn new(options: &Options) -> Self {
         Self {
             rng: Rng::new(options.seed, 0x70ce),
-            callers: ClientHabits::new(options, 0x70cf),
+            callers: ClientBehaviour::new(options, 0x70cf),
             is_on: options.bucket_interval.is_some() || !options.sites.home_site_counts.is_empty(),
             oracle: FencingTokenOracle::default(),
             losses: UnrecoverableLosses::default(),

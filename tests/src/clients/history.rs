@@ -16,7 +16,7 @@ use quorate_wire::{Condition, TermKind};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::{
-    clients::{ids_and_affinity::ClientOpId, index_terms},
+    clients::{index_terms, op_ids_and_node_affinity::ClientOpId},
     oracle::{read_consistency::VisibleWrite, retries::RETRY_WINDOW},
 };
 

@@ -16,7 +16,7 @@ impl World {
             return;
         }
         let mut rng = Rng::new(self.options.seed ^ self.now, 0x4e53);
-        let (key, sort) = rng.pick(&self.layout.record_keys).parts();
+        let (key, sort) = rng.pick(&self.layout.record_keys).key_and_sort_key();
         let request = match rng.below(10) {
             0 => Request::Ring,
             1 => MaintenanceRequest::Hints.with_timeout(TIMEOUT_MS),

@@ -43,7 +43,7 @@ pub struct QueryClients {
     /// The number of keys that replicas have listed to each other during anti-entropy.
     pub leaf_keys: usize,
     /// The number of anti-entropy requests for subrange hashes.
-    pub leaf_walks: u64,
+    pub subrange_requests: u64,
 }
 
 impl QueryClients {
@@ -56,7 +56,7 @@ impl QueryClients {
             range_reads: BTreeSet::new(),
             rows: 0,
             leaf_keys: 0,
-            leaf_walks: 0,
+            subrange_requests: 0,
         }
     }
 
@@ -69,7 +69,7 @@ impl QueryClients {
         [
             ("pages", self.pages),
             ("items_in_pages", self.items),
-            ("leaves_walked", self.leaf_walks),
+            ("leaves_walked", self.subrange_requests),
         ]
     }
 }

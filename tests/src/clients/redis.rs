@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use quorate_redis::{
     Env,
-    command::{KeyCommand, find},
+    command::{KeyCommand, lookup_and_check_arity},
     key_queue::{KeyQueue, Replies, Submission, TIMEOUT_MS},
     resp::{Argv, Reply},
 };
-use quorate_wire::{Mode, Name, Request, Response, WriterPool};
+use quorate_wire::{Mode, Name, OpIdAllocator, Request, Response};
 
 use crate::{
     clients::{
@@ -18,7 +18,7 @@ use crate::{
     },
     options::STRONG_BUCKET,
     oracle::linearizability::{OpResult, Precondition, RegisterOp},
-    process::Input,
+    simulated_node::Input,
     world::{Event, World},
 };
 
@@ -30,7 +30,7 @@ const WAIT_MAX: u64 = 6_000_000_000;
 pub struct RedisQueues {
     queues: BTreeMap<(usize, usize), KeyQueue<StrongOpId>>,
     env: Env,
-    writers: WriterPool,
+    writers: OpIdAllocator,
     /// The operation id of the write that each queue waits for.
     pending_op_ids: BTreeMap<(usize, usize), u128>,
     serial: u64,
@@ -43,7 +43,7 @@ impl RedisQueues {
         Self {
             queues: BTreeMap::new(),
             env: Env::new(seed),
-            writers: WriterPool::default(),
+            writers: OpIdAllocator::default(),
             pending_op_ids: BTreeMap::new(),
             // Serial numbers of Redis requests start at 2^63, so they never collide with those of other
             // client requests, which start at 1.
@@ -81,7 +81,9 @@ fn command_args(action: &RegisterOp) -> Argv {
     let key = Bytes::new();
     match action {
         RegisterOp::Get => vec![text("get"), key],
-        RegisterOp::Renew | RegisterOp::Patch(..) => unreachable!("`restrict_to_redis` has replaced it"),
+        RegisterOp::Renew | RegisterOp::Patch(..) => {
+            unreachable!("`restrict_to_redis` has replaced it")
+        }
         RegisterOp::DeleteIfPresent | RegisterOp::Set(None, _) => vec![text("del"), key],
         RegisterOp::Set(Some(value), Precondition::Absent) => {
             vec![text("set"), key, value.clone(), text("nx")]
@@ -97,9 +99,9 @@ fn command_args(action: &RegisterOp) -> Argv {
 
 fn key_command(action: &RegisterOp) -> KeyCommand {
     let args = command_args(action);
-    let command = find(&args).expect("the command exists");
+    let command = lookup_and_check_arity(&args).expect("the command exists");
     command
-        .step(&args[2..])
+        .to_key_command(&args[2..])
         .expect("the command is about one key")
 }
 
@@ -166,25 +168,27 @@ impl World {
         let Some(machine) = &process.machine else {
             return;
         };
-        self.redis_queues.env.time_ms = machine.view().time_ms(process.clock.moment(self.now));
+        self.redis_queues.env.time_ms = machine
+            .view()
+            .cluster_time_ms(process.clock.moment(self.now));
         let RedisQueues {
             queues,
             env,
             writers,
-            pending_op_ids: writing,
+            pending_op_ids,
             ..
         } = &mut self.redis_queues;
         let Some(queue) = queues.get_mut(&(node, key)) else {
             return;
         };
-        if let Some((id, response)) = writing.remove(&(node, key)).zip(response.as_ref()) {
-            writers.end(id, Ok(response));
+        if let Some((id, response)) = pending_op_ids.remove(&(node, key)).zip(response.as_ref()) {
+            writers.release_op_id(id, Ok(response));
         }
         let mut turn = queue.advance(response, env);
         if let Some(Request::Put(write) | Request::Delete(write)) = &mut turn.request {
-            let id = writers.begin(env.time_ms.unwrap_or(0), || env.random());
+            let id = writers.allocate_op_id(env.time_ms.unwrap_or(0), || env.random());
             write.op_id = Bytes::copy_from_slice(&id.to_be_bytes());
-            writing.insert((node, key), id);
+            pending_op_ids.insert((node, key), id);
         }
         if turn.request.is_none() {
             queues.remove(&(node, key));

@@ -18,7 +18,10 @@ use quorate_wire::{
 use serde_json::{Value, json};
 
 use crate::{
-    clients::{expiring_keys::bucket_name, ids_and_affinity::ClientHabits, workload::CallOutcome},
+    clients::{
+        expiring_keys::bucket_name, op_ids_and_node_affinity::ClientBehaviour,
+        workload::CallOutcome,
+    },
     options::Options,
     oracle::{Violation, exempt_if},
     world::{Event, World, rng::Rng},
@@ -73,7 +76,7 @@ struct RestoredKey {
 #[derive(Debug)]
 pub(crate) struct RestoreClient {
     rng: Rng,
-    callers: ClientHabits,
+    callers: ClientBehaviour,
     keys: Vec<RestoredKey>,
     /// The open requests with the numbers of their keys, by serial number.
     in_flight: BTreeMap<u64, (usize, Request)>,
@@ -256,7 +259,7 @@ impl RestoreClient {
     pub(crate) fn new(options: &Options) -> Self {
         Self {
             rng: Rng::new(options.seed, 0x4e51),
-            callers: ClientHabits::new(options, 0x4e52),
+            callers: ClientBehaviour::new(options, 0x4e52),
             keys: Vec::new(),
             in_flight: BTreeMap::new(),
             counts: BTreeMap::new(),
@@ -351,11 +354,11 @@ impl World {
         let RestoreClient {
             rng,
             keys,
-            in_flight: open,
+            in_flight,
             counts,
             ..
         } = &mut self.restores;
-        let Some((number, mut request)) = open.remove(&serial) else {
+        let Some((number, mut request)) = in_flight.remove(&serial) else {
             return;
         };
         let key = &mut keys[number];

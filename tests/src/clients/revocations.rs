@@ -60,8 +60,13 @@ impl World {
             let Some(node) = &process.machine else {
                 continue;
             };
-            let is_revoked =
-                |user: &String| node.view().access().rules().revoked_users.contains(user);
+            let is_revoked = |user: &String| {
+                node.view()
+                    .access_rules()
+                    .rules()
+                    .revoked_users
+                    .contains(user)
+            };
             let mut expected = self.revocations.acknowledged.iter();
             if let Some(user) = expected.find(|user| !is_revoked(user)) {
                 let detail = format!("{} accepts the revoked user {user}", process.name);

@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use quorate_core::{
-    effect::api::RequestId,
-    model::versions::{ContextKey, VersionVector},
+    effect::node_io::RequestId,
+    model::versions::{ContextMacKey, VersionVector},
 };
 use quorate_wire::{GetReply, Request};
 
@@ -17,8 +17,8 @@ use crate::{
         history::index_of,
         workload::{Attempt, Call},
     },
-    oracle::{CheckResult, session_contexts},
-    process::{CLUSTER_ID, CONTEXT_SECRET, Input},
+    oracle::{CheckResult, session_monotonic_reads},
+    simulated_node::{CLUSTER_ID, CONTEXT_SECRET, Input},
     world::{Event, World},
 };
 
@@ -55,8 +55,8 @@ impl World {
         }
         let key = &self.layout.record_keys[index_of(read.key)];
         let open = |sealed: &Bytes| {
-            let secret = ContextKey::new(CONTEXT_SECRET);
-            let opened = secret.open(CLUSTER_ID, key, sealed);
+            let secret = ContextMacKey::new(CONTEXT_SECRET);
+            let opened = secret.verify_and_decode(CLUSTER_ID, key, sealed);
             opened.map(|context| context.vector)
         };
         let mut seen = VersionVector::new();
@@ -70,7 +70,7 @@ impl World {
         let rings = newest.old_ring.iter().chain([&newest.ring]);
         let owners = rings.map(|ring| self.owners_in(ring, index_of(read.key)).len());
         let owners = owners.min().unwrap_or_default();
-        let response = session_contexts::SessionRead {
+        let response = session_monotonic_reads::SessionRead {
             key: read.key,
             seen: &seen,
             returned: shown.as_ref(),
@@ -79,6 +79,6 @@ impl World {
             fallbacks: reply.fallbacks,
             replicas: u8::try_from(owners).unwrap_or(u8::MAX),
         };
-        session_contexts::check_read(&response, self.now)
+        session_monotonic_reads::check_read(&response, self.now)
     }
 }

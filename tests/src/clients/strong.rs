@@ -13,13 +13,13 @@ use quorate_wire::{
 use quorate_core::{
     CursorScope,
     cluster::buckets::Catalogue,
-    message::{BucketId, Message, fetch::Fetch},
+    message::{BucketId, Message, fetch_record::Fetch},
     storage::{Table, format},
 };
 
 use crate::{
     clients::{
-        ids_and_affinity::{ClientHabits, ClientOpId},
+        op_ids_and_node_affinity::{ClientBehaviour, ClientOpId},
         redis::restrict_to_redis,
         workload::{Attempt, Call, CallOutcome},
     },
@@ -29,7 +29,7 @@ use crate::{
         linearizability::{OpResult, Precondition, Register, RegisterOp, VersionFloor},
         strong_availability,
     },
-    world::{Event, World, key_layout::TOKEN_SEED, rng::Rng},
+    world::{Event, World, key_owners::TOKEN_SEED, rng::Rng},
 };
 
 /// The error codes that a request for a strong (linearizable) key may legitimately get during faults.
@@ -98,7 +98,7 @@ pub struct StrongClients {
     target: Option<usize>,
     rng: Rng,
     delay_rng: Rng,
-    callers: ClientHabits,
+    callers: ClientBehaviour,
     /// The nodes that receive Paxos messages late, one bit for each.
     delayed_nodes: u64,
     delayed_until: u64,
@@ -128,7 +128,7 @@ impl StrongClients {
             target: None,
             rng: Rng::new(options.seed, 0x5317),
             delay_rng: Rng::new(options.seed, 0x5318),
-            callers: ClientHabits::new(options, 0x5319),
+            callers: ClientBehaviour::new(options, 0x5319),
             delayed_nodes: 0,
             delayed_until: 0,
             completed: 0,
@@ -308,8 +308,9 @@ fn request(
     let key = key_name(key);
     let read_of = data.filter(|_| *action == RegisterOp::Get);
     if read_of.is_some_and(|data| data.feed_ms > 0) && op.is_multiple_of(3) {
-        let number =
-            u32::try_from(Token::of(TOKEN_SEED, &bucket, &key).get() >> 33).expect("31 bits") + 1;
+        let number = u32::try_from(Token::for_key(TOKEN_SEED, &bucket, &key).get() >> 33)
+            .expect("31 bits")
+            + 1;
         let part = Some(FeedPart {
             number,
             of: 1 << 31,
@@ -335,7 +336,7 @@ fn request(
         });
     }
     if read_of.is_some() && op.is_multiple_of(7) {
-        let token = Token::of(TOKEN_SEED, &bucket, &key).get();
+        let token = Token::for_key(TOKEN_SEED, &bucket, &key).get();
         return Request::Keys(KeysRequest {
             bucket,
             cursor: CursorScope::AnyListing.encode_cursor(&token.to_be_bytes()),

@@ -7,10 +7,10 @@
 use std::collections::BTreeSet;
 
 use quorate_core::{
-    effect::{api::Output, event::Event as NodeEvent},
-    message::{Message, RpcId, ring::RingMessage},
+    effect::{node_io::Output, observability_event::Event as NodeEvent},
+    message::{Message, RpcId, ring_change::RingMessage},
     node::Node,
-    storage::{Command, Table, ring::META_VERSION_KEY},
+    storage::{Command, Table, cluster_state::META_VERSION_KEY},
 };
 use quorate_ring::{ClusterConfig, ClusterVersion, NodeId};
 use quorate_wire::{MaintenanceReply, MaintenanceRequest, Response};

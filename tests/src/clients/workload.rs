@@ -12,7 +12,7 @@ use std::{collections::BTreeMap, rc::Rc, time::Duration};
 
 use bytes::Bytes;
 use quorate_wire::{
-    Condition, ErrorCode, GetRequest, Name, Request, Response, Version, WriteRequest, name,
+    Condition, ErrorCode, GetRequest, Name, Request, Response, Version, WriteRequest, record_name,
 };
 
 use self::key_names::{item_name, shared_leaves_first};
@@ -20,7 +20,7 @@ use crate::{
     clients::{
         feeds::FeedPoll,
         history::{History, IdReuse, Op, OpIndex, OpStatus, ReadContext, index_of},
-        ids_and_affinity::ClientHabits,
+        op_ids_and_node_affinity::ClientBehaviour,
         strong::StrongOpId,
     },
     options::{Options, WorkloadOptions},
@@ -184,7 +184,7 @@ pub struct Workload {
     quorum_rng: Rng,
     /// Random choices of which reads carry a context, and which requests are cancelled.
     session_rng: Rng,
-    callers: ClientHabits,
+    callers: ClientBehaviour,
     /// The offset of cluster time, which clients obtain from nodes, from true time.
     pub time_offset_ms: i64,
     /// Counts of what clients did, for the summary of a run.
@@ -230,7 +230,7 @@ impl Workload {
             rng: Rng::new(options.seed, 0x3042),
             quorum_rng: Rng::new(options.seed, 0x3048),
             session_rng: Rng::new(options.seed, 0x3053),
-            callers: ClientHabits::new(options, 0x3054),
+            callers: ClientBehaviour::new(options, 0x3054),
             time_offset_ms: options.wall_shift_ms,
             counts: WorkloadCounts::default(),
         }
@@ -293,7 +293,12 @@ impl Workload {
     }
 
     /// Returns the next operation of some client.
-    pub fn next_op(&mut self, now: u64, history: &mut History, session: &ReadOracle) -> Attempt {
+    pub fn next_op(
+        &mut self,
+        now: u64,
+        history: &mut History,
+        read_oracle: &ReadOracle,
+    ) -> Attempt {
         self.counts.operations += 1;
         let client = self.rng.index(self.options.clients);
         let key = self.pick_key(now);
@@ -304,7 +309,7 @@ impl Workload {
             } else {
                 None
             };
-            let read = session.begin_read(key, r.unwrap_or(R_DEFAULT), now);
+            let read = read_oracle.begin_read(key, r.unwrap_or(R_DEFAULT), now);
             let pr = self.random_primaries(read.r);
             let mut attempt = self.get(client, read, r);
             if let Request::Get(get) = &mut attempt.request {
@@ -313,7 +318,7 @@ impl Workload {
             let attempt = self.use_sticky_node(attempt);
             return self.maybe_add_session(attempt);
         }
-        let op = self.random_write(now, client, key, session);
+        let op = self.random_write(now, client, key, read_oracle);
         let op = history.push(op);
         let attempt = self.write(client, op, history);
         self.use_sticky_node(attempt)
@@ -385,7 +390,7 @@ impl Workload {
         u8::try_from(span).expect("between two bytes")
     }
 
-    fn random_write(&mut self, now: u64, client: usize, key: u32, session: &ReadOracle) -> Op {
+    fn random_write(&mut self, now: u64, client: usize, key: u32, read_oracle: &ReadOracle) -> Op {
         let delete = self.rng.chance(self.options.deletes);
         let contextual = self.rng.chance(self.options.with_context);
         let seen = self.contexts[client]
@@ -414,7 +419,7 @@ impl Workload {
         }
         if op.condition != Condition::None {
             self.counts.conditional += 1;
-            op.frontier = session.begin_read(key, w, now).frontier;
+            op.frontier = read_oracle.begin_read(key, w, now).frontier;
         }
         self.choose_quorum_options(&mut op);
         if self.rng.chance(self.options.huge_values) {
@@ -512,8 +517,8 @@ impl Workload {
             ..WriteRequest::default()
         });
         let target = self.rng.index(self.nodes);
-        let budget = u64::from(timeout_ms) * 1_000_000;
-        self.attempt(client, target, budget, Call::ReuseId(index), request)
+        let timeout = u64::from(timeout_ms) * 1_000_000;
+        self.attempt(client, target, timeout, Call::ReuseId(index), request)
     }
 
     /// Returns a context that no node issued for this key.
@@ -551,8 +556,8 @@ impl Workload {
             all_conflicts: false,
         });
         let target = self.rng.index(self.nodes);
-        let budget = u64::from(timeout_ms) * 1_000_000;
-        self.attempt(client, target, budget, Call::Read(read), request)
+        let timeout = u64::from(timeout_ms) * 1_000_000;
+        self.attempt(client, target, timeout, Call::Read(read), request)
     }
 
     /// Returns the request that `client` sends for the write `index`, for the first time or as a retry.
@@ -592,8 +597,8 @@ impl Workload {
             Request::Put(write)
         };
         let target = self.rng.index(self.nodes);
-        let budget = u64::from(timeout_ms) * 1_000_000;
-        self.attempt(client, target, budget, Call::Write(index), request)
+        let timeout = u64::from(timeout_ms) * 1_000_000;
+        self.attempt(client, target, timeout, Call::Write(index), request)
     }
 
     /// Returns the key and the sort key with this number.
@@ -603,7 +608,7 @@ impl Workload {
         if !self.is_sorted {
             return Name::from_key(stored.clone());
         }
-        let (key, sort) = name::split_item(stored);
+        let (key, sort) = record_name::split_item(stored);
         Name { key, sort }
     }
 
@@ -619,7 +624,7 @@ impl Workload {
         &mut self,
         client: usize,
         target: usize,
-        budget: u64,
+        timeout: u64,
         call: Call,
         request: Request,
     ) -> Attempt {
@@ -628,7 +633,7 @@ impl Workload {
             serial: self.serial,
             client,
             target,
-            timeout: budget,
+            timeout,
             call,
             request,
         };

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_core::model::versions::{Context, ContextKey};
+use quorate_core::model::versions::{Context, ContextMacKey};
 use quorate_ring::{ClusterConfig, Phase};
 use quorate_wire::{
     BatchWriteOutcome, ErrorBody, ErrorCode, Request, Response, WriteBatchReply, WriteBatchRequest,
@@ -17,7 +17,7 @@ use crate::{
         history::{OpIndex, index_of},
         workload::{Attempt, Call, CallOutcome},
     },
-    process::{CLUSTER_ID, CONTEXT_SECRET},
+    simulated_node::{CLUSTER_ID, CONTEXT_SECRET},
     world::{Event, World, rng::Rng},
 };
 
@@ -214,7 +214,11 @@ impl World {
             .collect();
         Response::Written(WriteReply {
             // A batch reply contains no versions, so the context is empty.
-            context: ContextKey::new(CONTEXT_SECRET).seal(CLUSTER_ID, key, &Context::default()),
+            context: ContextMacKey::new(CONTEXT_SECRET).encode_with_mac(
+                CLUSTER_ID,
+                key,
+                &Context::default(),
+            ),
             // A batch uses no fallbacks, so it guarantees W primaries.
             primaries: op
                 .w

@@ -7,14 +7,14 @@
 
 use quorate_core::{
     model::versions::VersionSet,
-    storage::{BucketId, RecordKey, Table, format, gap::Gap},
+    storage::{BucketId, RecordKey, Table, format, lost_range::Gap},
 };
 use quorate_ring::{ClusterConfig, NodeId, Phase};
 use quorate_store::memory::ValueCorruption;
 
 use crate::{
     faults::nemesis::{Corruption, Fault},
-    oracle::lost_ranges::{ReplicaLocator, contains, overlap},
+    oracle::lost_range_recovery::{ReplicaLocator, contains, overlap},
     world::{Event, World, rng::Rng},
 };
 
@@ -63,7 +63,8 @@ impl World {
             return;
         }
         let (node, hint) = self.nemesis.disk_rng.pick(&hints).clone();
-        let (owner, key) = RecordKey::parse_hint(&hint).expect("the keys of hints stay intact");
+        let (owner, key) =
+            RecordKey::parse_hint_store_key(&hint).expect("the keys of hints stay intact");
         if let Some(stored) = self.hint_on(node, owner, &key)
             && self.has_two_copies_without(node, &key, &stored)
         {
@@ -321,7 +322,8 @@ impl World {
         let records = disk.readable(Table::Objects).into_iter();
         let records = records.filter_map(|(key, bytes)| Some((RecordKey::parse(&key)?, bytes)));
         let hints = disk.readable(Table::Hints).into_iter();
-        let hints = hints.filter_map(|(key, bytes)| Some((RecordKey::parse_hint(&key)?.1, bytes)));
+        let hints = hints
+            .filter_map(|(key, bytes)| Some((RecordKey::parse_hint_store_key(&key)?.1, bytes)));
         records
             .chain(hints)
             .filter(|(key, _)| {

@@ -8,7 +8,7 @@ use quorate_ring::ClusterConfig;
 
 use crate::{
     faults::nemesis::{Corruption, Fault},
-    process::PlannedCrash,
+    simulated_node::PlannedCrash,
     world::{Event, World},
 };
 
@@ -111,7 +111,7 @@ impl World {
     pub(crate) fn crash_during_quarantine(&mut self, node: usize, config: &ClusterConfig) {
         let aims = self.options.classes.crash_in_quarantine && self.faults_on;
         if !aims
-            || !config.is_suspended(self.processes[node].id)
+            || !config.is_suspended_for_rebuild(self.processes[node].id)
             || !self.disk_loss_rng.chance(600_000)
         {
             return;

@@ -6,11 +6,13 @@
 use bytes::Bytes;
 use quorate_core::storage::{
     RecordKey, Table,
-    gap::Gap,
-    identity::{
+    data_dir_identity::{
         META_IDENTITY_KEY,
-        incarnation_table::{DIRECTORIES_MAX, META_INCARNATIONS_KEY, knows_later_incarnation},
+        member_incarnations::{
+            DATA_DIRS_PER_MEMBER_MAX, META_INCARNATIONS_KEY, knows_later_incarnation,
+        },
     },
+    lost_range::Gap,
     scan::{bucket_of, token_of},
 };
 use quorate_ring::{Member, NodeUuid, Phase, Voter};
@@ -20,7 +22,7 @@ use crate::{
     clients::{history::index_of, workload::CallOutcome},
     faults::nemesis::{Corruption, Fault},
     oracle::read_consistency::ReadOracle,
-    process::{Input, PlannedCrash},
+    simulated_node::{Input, PlannedCrash},
     world::{CONNECTION_ERROR_DELAY, Event, FaultEnd, RESTART_DELAY, World, disk::Disk},
 };
 
@@ -331,7 +333,7 @@ impl World {
     /// Returns whether the other members will recognise this image as an old state of the node's data
     /// directory.
     pub fn is_rollback_detectable(&self, node: usize, image: &DiskImage) -> bool {
-        let Some(old) = image.meta(META_IDENTITY_KEY) else {
+        let Some(old) = image.metadata_value(META_IDENTITY_KEY) else {
             return false;
         };
         let voters = self.rings.newest().voters.iter();
@@ -387,14 +389,14 @@ impl World {
         rings.all(|ring| ring.members().len() > 1)
     }
 
-    /// Notifies the read-consistency oracle that a node may have lost its copies, by calling `how` for each
+    /// Notifies the read-consistency oracle that a node may have lost its copies, by calling `record` for each
     /// key that the node may own.
-    fn record_lost_copies(&mut self, node: usize, how: fn(&mut ReadOracle, u32, u64)) {
+    fn record_lost_copies(&mut self, node: usize, record: fn(&mut ReadOracle, u32, u64)) {
         let moves = self.options.ring_interval.is_some();
         for key in 0..self.layout.owners.len() {
             if moves || self.layout.owners[key].contains(&node) {
                 let key = u32::try_from(key).expect("a run has few keys");
-                how(&mut self.read_oracle, key, self.now);
+                record(&mut self.read_oracle, key, self.now);
             }
         }
     }
@@ -435,8 +437,8 @@ impl World {
         self.record_possible_loss(node);
         self.stale_dirs.insert(node);
         self.processes[node].directory_count += 1;
-        let is_forgotten = self.processes[node].directory_count > DIRECTORIES_MAX;
-        if is_forgotten || image.meta(META_IDENTITY_KEY).is_some() {
+        let is_forgotten = self.processes[node].directory_count > DATA_DIRS_PER_MEMBER_MAX;
+        if is_forgotten || image.metadata_value(META_IDENTITY_KEY).is_some() {
             self.tampered_dirs.insert(node);
         }
         self.crash(node, duration);
@@ -509,7 +511,7 @@ impl World {
         // Simulate join requests by giving node 0 the list of pending members; gossip informs the others.
         // Dead nodes do not repeat their request, but initial members stay listed. With only two neighbours
         // gossip is slow, so all nodes get the list, as if from the admitting member's broadcast.
-        let knows_pending = node == 0 || self.options.gossip_circles == 1;
+        let knows_pending = node == 0 || self.options.neighbour_rings == 1;
         let is_listed = |member: &&Member| {
             let is_dead = |at: usize| self.node_loss.dead.contains(&at);
             let is_initial_member = self.initial_ring.member(member.id).is_some();
@@ -649,7 +651,7 @@ impl World {
         let process = &mut self.processes[node];
         process.disk.lose_block(gap);
         if let Some(machine) = &mut process.machine {
-            machine.handle_gaps(process.disk.gaps());
+            machine.handle_lost_ranges(process.disk.gaps());
         }
         self.record_gap(node, gap, stored);
     }

@@ -16,7 +16,7 @@ use quorate_wire::{RingRequest, StagedChange};
 use crate::{
     faults::nemesis::Fault,
     options::{LossTiming, Options},
-    process::Process,
+    simulated_node::Process,
     world::{Event, World, rng::Rng},
 };
 

@@ -17,7 +17,7 @@ use crate::{
 
 /// Returns whether the replicas in `site` serve requests from the site `clients`.
 fn serves(ring: &Ring, placement: Placement, site: usize, clients: usize) -> bool {
-    let serving = ring.serving_owners(Partition(0), placement, SITES[clients]);
+    let serving = ring.owners_serving_site(Partition(0), placement, SITES[clients]);
     serving.is_some_and(|owners| owners.site == SITES[site])
 }
 
@@ -28,7 +28,7 @@ impl World {
         config
             .write_only_ring()
             .into_iter()
-            .chain([config.read_ring()])
+            .chain([config.ring_for_reads()])
             .collect()
     }
 
@@ -57,7 +57,7 @@ impl World {
                 // site that serves their clients.
                 !serves(ring, bucket.placement(), site, first)
             };
-            2 * ring.members_in(SITES[site]).count() < ring.members().len()
+            2 * ring.members_in_site(SITES[site]).count() < ring.members().len()
                 && buckets.iter().all(is_safe)
         };
         let sites: Vec<usize> = (0..SITES.len())
@@ -92,8 +92,8 @@ impl World {
 
     /// Returns the ring changes that remove a site, each with its description in the list of staged changes.
     pub(crate) fn site_removal_steps(&self, site: usize) -> Vec<(String, StagedChange)> {
-        let ring = self.rings.newest().read_ring();
-        let rules = ring.rules().values();
+        let ring = self.rings.newest().ring_for_reads();
+        let rules = ring.placement_rules().values();
         let placements = rules
             .filter(|rule| rule.counts.in_site(SITES[site]) > 0)
             .filter_map(|rule| {

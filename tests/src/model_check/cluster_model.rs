@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use quorate_core::model::versions::{
     ApplyOutcome, Context, DotAllocator, HlcTimestamp, MergeOutcome, NewActorRule, OpId,
-    RetryStatus, VersionSet, VersionVector, VersionWrite, actor_rules, coordinate,
-    coordinate_with_rule, receive, receive_with_rule,
+    RetryStatus, VersionSet, VersionVector, VersionWrite, apply_client_write,
+    apply_write_with_actor_rule, merge_remote_state, merge_with_actor_rule, new_actor_rules,
 };
 use quorate_ring::NodeUuid;
 
@@ -108,9 +108,9 @@ impl ModelState {
     /// Appends every step that is possible in this state to `out`.
     ///
     /// Primary replicas that no step has used yet are interchangeable, so only the first of them is tried.
-    pub(super) fn actions(&self, setting: &SearchParams<'_>, out: &mut Vec<ModelStep>) {
+    pub(super) fn actions(&self, params: &SearchParams<'_>, out: &mut Vec<ModelStep>) {
         out.clear();
-        let faults = setting.faults;
+        let faults = params.faults;
         let more = self.writes < faults.writes;
         for node in (0..4_u8).filter(|node| self.may_use(*node, faults)) {
             let stored = self.nodes[usize::from(node)];
@@ -172,24 +172,24 @@ impl ModelState {
     /// check.
     pub(super) fn apply(
         &mut self,
-        setting: &SearchParams<'_>,
+        params: &SearchParams<'_>,
         pool: &mut Pool,
         action: ModelStep,
     ) -> bool {
         match action {
-            ModelStep::BlindPut { node } => self.put(setting, pool, node.into(), 0),
+            ModelStep::BlindPut { node } => self.put(params, pool, node.into(), 0),
             ModelStep::BlindPutUnsynced { node } => {
-                self.put_unsynced(setting, pool, node.into(), 0);
+                self.put_unsynced(params, pool, node.into(), 0);
             }
             ModelStep::Put { client, node } => {
-                self.put(setting, pool, node.into(), self.read[usize::from(client)]);
+                self.put(params, pool, node.into(), self.read[usize::from(client)]);
             }
             ModelStep::PutUnsynced { client, node } => {
                 let read = self.read[usize::from(client)];
-                self.put_unsynced(setting, pool, node.into(), read);
+                self.put_unsynced(params, pool, node.into(), read);
             }
             ModelStep::Retry { write, node } => {
-                self.coordinate(setting, pool, node.into(), write.into(), true);
+                self.coordinate(params, pool, node.into(), write.into(), true);
                 self.sync(node.into());
             }
             ModelStep::Get { client, node } => {
@@ -202,9 +202,9 @@ impl ModelState {
             }
             ModelStep::Replicate { from, to } => {
                 let incoming = self.nodes[usize::from(from)].latest;
-                self.receive(setting, pool, to.into(), incoming);
+                self.receive(params, pool, to.into(), incoming);
             }
-            ModelStep::HandOff { to } => self.hand_off(setting, pool, to.into()),
+            ModelStep::HandOff { to } => self.hand_off(params, pool, to.into()),
             ModelStep::Sync { node } => self.sync(node.into()),
             ModelStep::PowerCut { node } => {
                 let node = &mut self.nodes[usize::from(node)];
@@ -223,14 +223,14 @@ impl ModelState {
         true
     }
 
-    fn put(&mut self, setting: &SearchParams<'_>, pool: &mut Pool, node: usize, read: PoolId) {
-        self.put_unsynced(setting, pool, node, read);
+    fn put(&mut self, params: &SearchParams<'_>, pool: &mut Pool, node: usize, read: PoolId) {
+        self.put_unsynced(params, pool, node, read);
         self.sync(node);
     }
 
     fn put_unsynced(
         &mut self,
-        setting: &SearchParams<'_>,
+        params: &SearchParams<'_>,
         pool: &mut Pool,
         node: usize,
         read: PoolId,
@@ -239,8 +239,8 @@ impl ModelState {
         self.writes += 1;
         self.causal_past[write] = pool.writes(read);
         self.context[write] = read;
-        self.coordinate(setting, pool, node, write, false);
-        if !setting.faults.retries {
+        self.coordinate(params, pool, node, write, false);
+        if !params.faults.retries {
             self.context[write] = 0;
         }
     }
@@ -251,7 +251,7 @@ impl ModelState {
 
     fn coordinate(
         &mut self,
-        setting: &SearchParams<'_>,
+        params: &SearchParams<'_>,
         pool: &mut Pool,
         at: usize,
         write: usize,
@@ -259,12 +259,12 @@ impl ModelState {
     ) {
         let node = self.nodes[at];
         // The model has no clock: the number of writes so far serves as the last-write-wins timestamp.
-        let timestamp_ms = match setting.faults.timestamps {
+        let timestamp_ms = match params.faults.timestamps {
             TimestampChoice::None => 0,
             TimestampChoice::RequestTime => to_u8(1 + write),
             TimestampChoice::ExecutionTime => self.writes,
         };
-        let fixed = setting.faults.timestamps != TimestampChoice::ExecutionTime;
+        let fixed = params.faults.timestamps != TimestampChoice::ExecutionTime;
         let repeated = again && fixed;
         let ids = [node.latest, self.context[write]];
         let past = self.causal_past[write];
@@ -278,22 +278,22 @@ impl ModelState {
             repeated.into(),
             past,
         ];
-        let made = pool.memoize(ids, call, |pool| {
+        let result = pool.memoize(ids, call, |pool| {
             let [local, context] = ids.map(|id| pool.version_set(id));
             let mut request = request(write, context.map(VersionSet::context).unwrap_or_default());
             request.timestamp =
-                (timestamp_ms != 0).then(|| HlcTimestamp::at_ms(timestamp_ms.into()));
+                (timestamp_ms != 0).then(|| HlcTimestamp::from_unix_ms(timestamp_ms.into()));
             request.retry = if repeated {
                 RetryStatus::Resent
             } else {
                 RetryStatus::No
             };
-            let outcome = if setting.rules_off.is_empty() {
-                coordinate(local, &mut dot_allocator(at, node), request)
+            let outcome = if params.rules_off.is_empty() {
+                apply_client_write(local, &mut dot_allocator(at, node), request)
             } else {
                 let vector = local.map(VersionSet::version_vector);
-                let rule = new_epoch_rule(setting, at, node, vector, &request.context.vector);
-                coordinate_with_rule(rule, local, &mut dot_allocator(at, node), request)
+                let rule = new_epoch_rule(params, at, node, vector, &request.context.vector);
+                apply_write_with_actor_rule(rule, local, &mut dot_allocator(at, node), request)
             };
             let ApplyOutcome::NewVersion {
                 version_set, rule, ..
@@ -304,22 +304,22 @@ impl ModelState {
             let events = pool.writes(node.latest) | past | 1 << write;
             Some((version_set, events, rule.is_some()))
         });
-        self.store_result(at, made);
+        self.store_result(at, result);
     }
 
     /// Stores the key's new state at node `at`. Returns false if the step produced no new state.
-    fn store_result(&mut self, at: usize, made: Option<(PoolId, bool)>) -> bool {
-        if let Some((id, epoch)) = made {
+    fn store_result(&mut self, at: usize, result: Option<(PoolId, bool)>) -> bool {
+        if let Some((id, epoch)) = result {
             self.nodes[at].latest = id;
             self.nodes[at].next_epoch += u8::from(epoch);
         }
-        made.is_some()
+        result.is_some()
     }
 
     /// Merges the key's state `sent` into the state of node `at`. Returns false if the node rejects it.
     fn receive(
         &mut self,
-        setting: &SearchParams<'_>,
+        params: &SearchParams<'_>,
         pool: &mut Pool,
         at: usize,
         sent: PoolId,
@@ -335,16 +335,16 @@ impl ModelState {
             0,
             0,
         ];
-        let made = pool.memoize([node.latest, sent], call, |pool| {
+        let result = pool.memoize([node.latest, sent], call, |pool| {
             let local = pool.version_set(node.latest);
             let incoming = pool
                 .version_set(sent)
                 .expect("only states are sent")
                 .clone();
-            let outcome = if setting.rules_off.contains(&NewActorRule::ReceivedOwnDot) {
-                receive_with_rule(None, local, incoming, &mut dot_allocator(at, node))
+            let outcome = if params.rules_off.contains(&NewActorRule::ReceivedOwnDot) {
+                merge_with_actor_rule(None, local, incoming, &mut dot_allocator(at, node))
             } else {
-                receive(local, incoming, &mut dot_allocator(at, node))
+                merge_remote_state(local, incoming, &mut dot_allocator(at, node))
             };
             let MergeOutcome {
                 version_set,
@@ -354,16 +354,16 @@ impl ModelState {
             let events = pool.writes(node.latest) | pool.writes(sent);
             Some((version_set, events, took_new_actor))
         });
-        let is_taken = self.store_result(at, made);
+        let is_taken = self.store_result(at, result);
         if is_taken {
             self.sync(at);
         }
         is_taken
     }
 
-    fn hand_off(&mut self, setting: &SearchParams<'_>, pool: &mut Pool, to: usize) {
+    fn hand_off(&mut self, params: &SearchParams<'_>, pool: &mut Pool, to: usize) {
         let hint = self.nodes[FALLBACK].durable;
-        if !self.receive(setting, pool, to, hint) {
+        if !self.receive(params, pool, to, hint) {
             return;
         }
         let vector = |id| pool.version_set(id).map(VersionSet::version_vector);
@@ -389,13 +389,13 @@ impl ModelState {
     /// Returns the invariant that this state violates, if any.
     pub(super) fn violation(
         &self,
-        setting: &SearchParams<'_>,
+        params: &SearchParams<'_>,
         pool: &mut Pool,
     ) -> Option<ViolationKind> {
         let mut union = 0;
         // With retries, merge all replicas twice, so that operation ids known only to the last replica also
         // remove duplicates from the earlier ones.
-        let rounds = if setting.faults.retries { 2 } else { 1 };
+        let rounds = if params.faults.retries { 2 } else { 1 };
         for _ in 0..rounds {
             for node in &self.nodes {
                 let Some(merged) = pool.merge(union, node.latest) else {
@@ -411,10 +411,10 @@ impl ModelState {
         let replaced = (0..self.writes)
             .filter(known)
             .fold(0, |seen, write| seen | self.causal_past[usize::from(write)]);
-        if setting.faults.retries && (union.has_duplicate || live & replaced != 0) {
+        if params.faults.retries && (union.has_duplicate || live & replaced != 0) {
             return Some(ViolationKind::AppliedTwice);
         }
-        if setting.faults.timestamps != TimestampChoice::None {
+        if params.faults.timestamps != TimestampChoice::None {
             // With last-write-wins, a concurrent write that is discarded does not count as lost.
             return None;
         }
@@ -463,22 +463,24 @@ fn request(write: usize, context: Context) -> VersionWrite {
 
 /// Returns the enabled rule that requires a new actor epoch for this write, if any.
 fn new_epoch_rule(
-    setting: &SearchParams<'_>,
+    params: &SearchParams<'_>,
     at: usize,
     node: ModelNode,
     local: Option<&VersionVector>,
     context: &VersionVector,
 ) -> Option<NewActorRule> {
-    let on = |rule| !setting.rules_off.contains(&rule);
+    let on = |rule| !params.rules_off.contains(&rule);
     let Some(vector) = local else {
-        return (on(NewActorRule::Absent) && actor_rules::is_absent(local))
+        return (on(NewActorRule::Absent) && new_actor_rules::has_no_local_state(local))
             .then_some(NewActorRule::Absent);
     };
-    let ours = vector.newest_entry_of(uuid(at));
-    if on(NewActorRule::Restart) && actor_rules::predates_restart(ours, node.boot_epoch.into()) {
+    let ours = vector.newest_entry_of_node(uuid(at));
+    if on(NewActorRule::Restart)
+        && new_actor_rules::actor_predates_restart(ours, node.boot_epoch.into())
+    {
         Some(NewActorRule::Restart)
     } else if on(NewActorRule::LostWrites)
-        && actor_rules::lost_own_writes(ours, context.newest_entry_of(uuid(at)))
+        && new_actor_rules::lost_own_writes(ours, context.newest_entry_of_node(uuid(at)))
     {
         Some(NewActorRule::LostWrites)
     } else {

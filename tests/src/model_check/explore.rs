@@ -75,7 +75,7 @@ impl fmt::Display for SearchReport {
 type Predecessors = Vec<(u32, ModelStep)>;
 
 struct Explorer<'a> {
-    setting: &'a SearchParams<'a>,
+    params: &'a SearchParams<'a>,
     pool: Pool,
     visited: PrehashedSet,
     predecessors: Predecessors,
@@ -83,15 +83,15 @@ struct Explorer<'a> {
 }
 
 /// Searches until an acknowledged write is lost, or to the given depth.
-pub(super) fn explore(setting: &SearchParams<'_>, depth: usize) -> SearchReport {
+pub(super) fn explore(params: &SearchParams<'_>, depth: usize) -> SearchReport {
     let started = Instant::now();
     let mut search = Explorer {
-        setting,
+        params,
         pool: Pool::default(),
         visited: PrehashedSet::default(),
         predecessors: vec![(0, ModelStep::Sync { node: 0 })],
         report: SearchReport {
-            fault_family: setting.faults.name,
+            fault_family: params.faults.name,
             depth: 0,
             states: 1,
             transitions: 0,
@@ -122,22 +122,23 @@ impl Explorer<'_> {
         let mut next = Vec::new();
         let mut actions = Vec::new();
         for (origin, state) in layer {
-            state.actions(self.setting, &mut actions);
+            state.actions(self.params, &mut actions);
             for action in &actions {
                 self.report.transitions += 1;
                 let mut after = *state;
-                let changed = after.apply(self.setting, &mut self.pool, *action);
+                let changed = after.apply(self.params, &mut self.pool, *action);
                 if !changed && !keep || !self.visited.insert(after.hash()) {
                     continue;
                 }
-                if changed && let Some(violation) = after.violation(self.setting, &mut self.pool) {
+                if changed && let Some(violation) = after.violation(self.params, &mut self.pool) {
                     self.record(violation, *origin, *action);
                     if violation == ViolationKind::LostWrite {
                         return next;
                     }
                 }
                 if keep {
-                    let index = u32::try_from(self.predecessors.len()).expect("fewer than 2^32 states");
+                    let index =
+                        u32::try_from(self.predecessors.len()).expect("fewer than 2^32 states");
                     self.predecessors.push((*origin, *action));
                     next.push((index, after));
                 }

@@ -20,7 +20,8 @@ use std::{
 };
 
 use quorate_core::model::versions::{
-    ApplyOutcome, DotAllocator, OpId, RetryStatus, VersionSet, VersionWrite, coordinate, receive,
+    ApplyOutcome, DotAllocator, OpId, RetryStatus, VersionSet, VersionWrite, apply_client_write,
+    merge_remote_state,
 };
 use quorate_ring::NodeUuid;
 use xxhash_rust::xxh3::Xxh3Default;
@@ -99,10 +100,10 @@ struct GcNode {
 }
 
 impl GcNode {
-    /// Stores the key's new state at this node, if a step produced one. The flag in `made` says whether the
+    /// Stores the key's new state at this node, if a step produced one. The flag in `result` says whether the
     /// step started a new actor epoch.
-    fn store_result(&mut self, made: Option<(PoolId, bool)>) {
-        if let Some((id, epoch)) = made {
+    fn store_result(&mut self, result: Option<(PoolId, bool)>) {
+        if let Some((id, epoch)) = result {
             self.store = id;
             self.epochs += u8::from(epoch);
         }
@@ -390,11 +391,11 @@ impl GcSearch {
     fn merge(&mut self, state: &mut GcState, to: u8, incoming: PoolId) {
         let node = &mut state.nodes[usize::from(to)];
         let ids = [node.store, incoming];
-        let made = self
+        let result = self
             .pool
             .memoize(ids, [0, to, node.epochs, 0, 0, 0, 0, 0], |pool| {
                 let [local, incoming] = ids.map(|id| pool.version_set(id));
-                let received = receive(
+                let received = merge_remote_state(
                     local,
                     incoming?.clone(),
                     &mut dot_allocator(to, node.epochs),
@@ -407,7 +408,7 @@ impl GcSearch {
                     received.took_new_actor,
                 ))
             });
-        node.store_result(made);
+        node.store_result(result);
     }
 
     /// Writes at a node. A delete carries the context of the node's state, and a put carries none.
@@ -417,7 +418,7 @@ impl GcSearch {
         state.values |= u8::from(value) << at;
         let GcNode { store, epochs, .. } = state.nodes[usize::from(node)];
         let call = [1, node, epochs, at, value.into(), 0, 0, 0];
-        let made = self.pool.memoize([store, 0], call, |pool| {
+        let result = self.pool.memoize([store, 0], call, |pool| {
             let local = pool.version_set(store);
             let context = local.filter(|_| !value).map(VersionSet::context);
             let write = VersionWrite {
@@ -438,13 +439,13 @@ impl GcSearch {
             };
             let ApplyOutcome::NewVersion {
                 version_set, rule, ..
-            } = coordinate(local, &mut dot_allocator(node, epochs), write)
+            } = apply_client_write(local, &mut dot_allocator(node, epochs), write)
             else {
                 return None;
             };
             Some((version_set, 1 << at | pool.writes(store), rule.is_some()))
         });
-        state.nodes[usize::from(node)].store_result(made);
+        state.nodes[usize::from(node)].store_result(result);
     }
 
     /// Returns the writes whose values are live in a state.

@@ -101,8 +101,8 @@ impl Pool {
     }
 
     fn add(&mut self, version_set: VersionSet, writes: WriteSet) -> PoolId {
-        let record = Record::of(version_set);
-        let bytes = format::encode(&RecordKey::first(0), &record);
+        let record = Record::from_version_set(version_set);
+        let bytes = format::encode(&RecordKey::token_lower_bound(0), &record);
         let hash = xxh3_128(&bytes) ^ u128::from(writes);
         let next = PoolId::try_from(self.entries.len() + 1).expect("fewer than 2^32 entries");
         let id = *self.ids.entry(hash).or_insert(next);

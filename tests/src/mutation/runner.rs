@@ -20,10 +20,10 @@ use std::{
 
 use super::{
     MutationError,
-    detector::{Detector, TestBinaries},
+    detecting_tests::{Detector, TestBinaries},
     mutant::{self, Mutant},
     results_table::ResultsTable,
-    scratch::ScratchWorkspace,
+    source_copy::ScratchWorkspace,
 };
 use crate::options::sites::FIRST_SEED_WITH_SITES;
 

@@ -123,10 +123,10 @@ impl Options {
     /// In some runs, each node has only a few gossip neighbours, as in a large cluster.
     pub(super) fn with_sparse_gossip(mut self) -> Self {
         if Rng::new(self.seed, 0x0c1c).chance(200_000) {
-            self.gossip_circles = 1;
+            self.neighbour_rings = 1;
         }
         if LARGE_CLUSTER_SEEDS.contains(&self.seed) {
-            self.gossip_circles = 1;
+            self.neighbour_rings = 1;
             self.limits.small_cluster_peers = 2;
         }
         self

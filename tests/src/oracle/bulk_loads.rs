@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use quorate_core::{
     cluster::buckets::{Bucket, Catalogue},
-    model::versions::ContextKey,
+    model::versions::ContextMacKey,
     storage::RecordKey,
 };
 use quorate_ring::{ClusterConfig, Token};
@@ -19,10 +19,12 @@ use quorate_wire::{
 };
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{CheckResult, Violation, exemptions::exempt_if, rollbacks::RollbackOracle};
+use super::{
+    CheckResult, Violation, bucket_rollbacks::RollbackOracle, tolerated_violations::exempt_if,
+};
 use crate::{
-    process::{CLUSTER_ID, CONTEXT_SECRET},
-    world::{World, clock::unix_ms, key_layout::TOKEN_SEED},
+    simulated_node::{CLUSTER_ID, CONTEXT_SECRET},
+    world::{World, clock::unix_ms, key_owners::TOKEN_SEED},
 };
 
 /// The bucket that receives bulk loads.
@@ -169,11 +171,11 @@ impl BulkLoadOracle {
 
     /// Returns whether a write sent in `epoch` went to a generation that keeps it. `context` identifies it.
     fn is_write_retained(&self, epoch: u64, context: &[u8]) -> bool {
-        let token = Token::of(TOKEN_SEED, BUCKET, CLIENTS_KEY.as_bytes()).get();
+        let token = Token::for_key(TOKEN_SEED, BUCKET, CLIENTS_KEY.as_bytes()).get();
         let has_responded = |bucket: &&Bucket| {
             let key = RecordKey::new(token, bucket.id, CLIENTS_KEY.into());
-            ContextKey::new(CONTEXT_SECRET)
-                .open(CLUSTER_ID, &key, context)
+            ContextMacKey::new(CONTEXT_SECRET)
+                .verify_and_decode(CLUSTER_ID, &key, context)
                 .is_ok()
         };
         self.since(0)
@@ -234,7 +236,7 @@ impl World {
                 let first = oracle.since(0).next().map(|bucket| bucket.id);
                 let since = self.rings.adopted_at(known);
                 let is_corrupt = |item: &KeyItem| {
-                    let token = Token::of(TOKEN_SEED, BUCKET, &item.key).get();
+                    let token = Token::for_key(TOKEN_SEED, BUCKET, &item.key).get();
                     let mut corruptions = self.corruptions.iter();
                     item.digest.is_none()
                         && corruptions.any(|it| it.affects_token(first, token, since))

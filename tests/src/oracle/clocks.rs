@@ -10,7 +10,7 @@ use quorate_wire::{GetReply, WriteReply};
 use super::{CheckResult, Violation, timestamps};
 use crate::{
     clients::history::{IdReuse, Op},
-    process::Input,
+    simulated_node::Input,
     world::{World, clock::unix_ms},
 };
 
@@ -51,7 +51,7 @@ impl World {
         if moment.wall_ms != correct_ms {
             self.wrong_clocks.insert(node);
         }
-        let Some(time_ms) = machine.view().time_ms(moment) else {
+        let Some(time_ms) = machine.view().cluster_time_ms(moment) else {
             if let Input::Message(from, message) = input
                 && matches!(**message, Message::HeartbeatResponse { .. })
             {
@@ -85,7 +85,7 @@ impl World {
         let responders = &self.observers[node].clocks.responders;
         let me = &self.members[node];
         let missing = ring
-            .members_in(&me.site)
+            .members_in_site(&me.site)
             .filter(|member| member.id != me.id && !responders.contains(&member.id));
         missing.count() <= responders.len()
     }
@@ -106,7 +106,9 @@ impl World {
             return Ok(());
         };
         let process = &self.processes[node];
-        let time_ms = machine.view().time_ms(process.clock.moment(self.now));
+        let time_ms = machine
+            .view()
+            .cluster_time_ms(process.clock.moment(self.now));
         // A sole member resets its cluster time when the ring grows.
         if time_ms.map_or(self.observers[node].clocks.is_confirmed, |ms| {
             ms <= expiry_ms

@@ -4,7 +4,7 @@
 //! quorum read, before it began. `if-absent` must fail if such a version is live, and `if-match` must fail if
 //! its client had not seen that version. Concurrent writes may both succeed, and become siblings.
 //!
-//! A rejection must be definite (see `definite_failures`) and justified. `if-absent` never fails for a key
+//! A rejection must be definite (see `failed_writes_not_applied`) and justified. `if-absent` never fails for a key
 //! that was never written, and `if-match` never fails if its client had seen every write.
 //!
 //! These checks skip retries, which may encounter their own first attempt. However, no attempt may pass its
@@ -44,18 +44,18 @@ pub(super) fn check_ack(op: &Op, reply: &WriteReply, at: u64) -> CheckResult {
 /// acknowledged or read by a quorum before that write began was visible to its precondition check.
 pub fn check_siblings(
     history: &History,
-    session: &ReadOracle,
+    read_oracle: &ReadOracle,
     listing: &SiblingList,
 ) -> CheckResult {
     for &index in &listing.ops {
-        check_precondition(history, session, index, listing)?;
+        check_precondition(history, read_oracle, index, listing)?;
     }
     Ok(())
 }
 
 fn check_precondition(
     history: &History,
-    session: &ReadOracle,
+    read_oracle: &ReadOracle,
     index: OpIndex,
     listing: &SiblingList,
 ) -> CheckResult {
@@ -65,7 +65,7 @@ fn check_precondition(
     if op.condition == Condition::None || op.sloppy || op.attempts != 1 || op.dots.len() != 1 {
         return Ok(());
     }
-    let n = session.n();
+    let n = read_oracle.n();
     let read_quorum = (n - op.w + 1).max(n / 2 + 1);
     for known in &op.frontier {
         let other = history.op(known.op);
@@ -74,9 +74,9 @@ fn check_precondition(
         let lives = known.op != index && listing.ops.contains(&known.op);
         if once
             && lives
-            && session.must_see(op.key, read_quorum, known)
+            && read_oracle.must_see(op.key, read_quorum, known)
             && !exempt_if(
-                session.lost_since(op.key, op.started),
+                read_oracle.lost_since(op.key, op.started),
                 GUARANTEE,
                 LOST_DURING_READ,
             )
@@ -96,7 +96,7 @@ fn check_precondition(
 /// false.
 pub fn check_rejection(
     history: &mut History,
-    session: &ReadOracle,
+    read_oracle: &ReadOracle,
     index: OpIndex,
     code: ErrorCode,
     at: u64,
@@ -112,15 +112,15 @@ pub fn check_rejection(
         Condition::IfAbsent => history.dots[index_of(key)].is_empty(),
         Condition::IfMatch if op.sloppy => false,
         Condition::IfMatch => {
-            let n = session.n();
+            let n = read_oracle.n();
             let read_quorum = (n - op.w + 1).max(n / 2 + 1);
             let seen = op.seen.as_ref().map(|seen| &seen.ops[..]);
             let had_seen = |op: OpIndex| seen.is_some_and(|seen| seen.contains(&op));
             let lives = op
                 .frontier
                 .iter()
-                .any(|known| had_seen(known.op) && session.must_see(key, read_quorum, known));
-            let raced_with_loss = session.lost_since(key, op.started);
+                .any(|known| had_seen(known.op) && read_oracle.must_see(key, read_quorum, known));
+            let raced_with_loss = read_oracle.lost_since(key, op.started);
             lives
                 && saw_all_writes(history, index)
                 && !exempt_if(raced_with_loss, GUARANTEE, LOST_DURING_READ)

@@ -8,7 +8,7 @@ use std::{
     ops::RangeInclusive,
 };
 
-use quorate_core::model::versions::counter::WindowEnd;
+use quorate_core::model::versions::counter::TtlWindowEnd;
 
 use super::{CheckResult, Violation, exempt_if, retries::RETRY_WINDOW};
 
@@ -41,14 +41,14 @@ pub struct Increment {
     /// When each owner, by name, was known to have durably deleted the increment.
     pub deleted_on: BTreeMap<String, u64>,
     /// The expiry times assigned to the increment. Each application may assign a different one.
-    pub expiries: BTreeSet<WindowEnd>,
+    pub expiries: BTreeSet<TtlWindowEnd>,
 }
 
 /// One application of an increment by a coordinator.
 #[derive(Debug)]
 pub struct AppliedIncrement<'a> {
     /// The expiry time that the coordinator assigned.
-    pub expiry: WindowEnd,
+    pub expiry: TtlWindowEnd,
     /// The period from the first attempt until now, in Unix milliseconds.
     pub during_ms: RangeInclusive<u64>,
     /// The TTLs that the coordinator may have used. Zero means no expiry.
@@ -78,9 +78,9 @@ impl AppliedIncrement<'_> {
         let fits = |ttl_ms: &u64| {
             let after = |ms: u64| {
                 if *ttl_ms == 0 {
-                    WindowEnd::NEVER
+                    TtlWindowEnd::NEVER_EXPIRES
                 } else {
-                    WindowEnd(ms + ttl_ms)
+                    TtlWindowEnd(ms + ttl_ms)
                 }
             };
             self.expiry <= after(latest_ms) && (joins || after(earliest_ms) <= self.expiry)

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use quorate_core::{
     cluster::buckets::Catalogue,
-    storage::{RecordKey, Table, feed::META_TRIM_POSITIONS_KEY, format},
+    storage::{RecordKey, Table, change_log::META_TRIM_POSITIONS_KEY, format},
 };
 use quorate_ring::Phase;
 use quorate_wire::{FeedReply, GetReply, Name, Response};
@@ -16,7 +16,7 @@ use quorate_wire::{FeedReply, GetReply, Name, Response};
 use super::{CheckResult, Violation, exempt_if, read_consistency::LOST_DURING_READ};
 use crate::{
     clients::feeds::{Consumer, FeedPoll},
-    world::{World, key_layout::DOCUMENT_BUCKET},
+    world::{World, key_owners::DOCUMENT_BUCKET},
 };
 
 const MIRROR_GUARANTEE: &str = "feed: mirror (P1, P4)";
@@ -115,7 +115,7 @@ impl World {
                 disk.synced(Table::Meta, META_TRIM_POSITIONS_KEY).is_some()
                     || !disk.gaps().is_empty()
             })
-            || self.rings.newest().retired_directories(None)
+            || self.rings.newest().retired_data_dir_count(None)
                 >= retired.saturating_sub(1) + u64::from(owners.div_ceil(2))
             || self.feed_settings(&consumer.request.bucket).1 > starts.min(1)
             || consumer.missed_log_head && starts > 0
@@ -146,12 +146,12 @@ impl World {
         let members = self
             .processes
             .iter()
-            .filter(|process| self.rings.newest().directory(process.id).is_some());
+            .filter(|process| self.rings.newest().member_data_dir_id(process.id).is_some());
         let mut stored = BTreeMap::new();
         for (key, value) in members.flat_map(|process| process.disk.readable(Table::Objects)) {
             let key = RecordKey::parse(&key).filter(|key| key.bucket == bucket);
-            if let Some((key, record)) =
-                key.and_then(|key| Some((key.parts(), format::decode(&key, &value).ok()?)))
+            if let Some((key, record)) = key
+                .and_then(|key| Some((key.key_and_sort_key(), format::decode(&key, &value).ok()?)))
             {
                 let state = stored
                     .entry(Name::new(key.0, key.1))

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use quorate_core::{
     cluster::buckets::Catalogue,
     message::BucketId,
-    model::versions::ContextKey,
+    model::versions::ContextMacKey,
     storage::{RecordKey, Table},
 };
 use quorate_ring::{ClusterConfig, RingEpoch, Token};
@@ -18,8 +18,8 @@ use quorate_wire::{Request, Response};
 
 use super::{CheckResult, Violation, sites::bucket_of};
 use crate::{
-    process::{CLUSTER_ID, CONTEXT_SECRET},
-    world::{World, key_layout::TOKEN_SEED},
+    simulated_node::{CLUSTER_ID, CONTEXT_SECRET},
+    world::{World, key_owners::TOKEN_SEED},
 };
 
 /// The buckets that may be dropped and recreated, or lose a majority of their replicas.
@@ -117,15 +117,15 @@ impl FencingTokenOracle {
         crashes: u64,
         at: u64,
     ) -> Result<RingEpoch, Violation> {
-        let token = Token::of(TOKEN_SEED, sent.bucket, sent.key.as_bytes()).get();
-        let secret = ContextKey::new(CONTEXT_SECRET);
+        let token = Token::for_key(TOKEN_SEED, sent.bucket, sent.key.as_bytes()).get();
+        let secret = ContextMacKey::new(CONTEXT_SECRET);
         let mut named = self
             .buckets
             .iter()
             .filter(|(_, (name, _))| *name == sent.bucket);
         let found = named.clone().find(|(id, _)| {
             let key = RecordKey::new(token, **id, sent.key.into());
-            secret.open(CLUSTER_ID, &key, context).is_ok()
+            secret.verify_and_decode(CLUSTER_ID, &key, context).is_ok()
         });
         let Some((_, &(_, created))) = found else {
             return Err(Violation::new(

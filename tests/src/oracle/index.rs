@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use quorate_core::{
     cluster::buckets::Catalogue,
-    storage::{Table, index},
+    storage::{Table, secondary_index},
 };
 use quorate_wire::{Name, QueryReply};
 
@@ -52,16 +52,19 @@ impl World {
             .into_iter()
             .filter(|_| !written.delete);
         terms.map(move |term| {
-            let encoded = index::encode_term(self.options.data.term_kind, term.as_bytes());
+            let encoded =
+                secondary_index::encode_term(self.options.data.term_kind, term.as_bytes());
             let encoded = encoded.expect("the terms of a run are of its kind");
-            (term, index::entry_key(id, &encoded, record))
+            (term, secondary_index::entry_key(id, &encoded, record))
         })
     }
 
     /// Returns the entry that marks a key's value as skipped, if it needs one.
     fn skipped_entry(&self, id: u64, key: u32, value: Option<&Bytes>) -> Option<Bytes> {
         let record = &self.layout.record_keys[index_of(key)];
-        index_terms::is_skipped(value?).then(|| index::entry_key(id, index::SKIPPED_TERM, record))
+        index_terms::is_skipped(value?).then(|| {
+            secondary_index::entry_key(id, secondary_index::UNINDEXABLE_MARKER_TERM, record)
+        })
     }
 
     /// Returns the index entries that a node's records require, taking their terms from the history.
@@ -91,8 +94,8 @@ impl World {
     pub(crate) fn check_index_entries(&mut self, node: usize) {
         let disk = &self.processes[node].disk;
         let built = disk
-            .synced(Table::Meta, index::META_BUILT_KEY)
-            .map(|value| index::parse_built_indexes(&value));
+            .synced(Table::Meta, secondary_index::META_BUILT_INDEXES_KEY)
+            .map(|value| secondary_index::parse_built_indexes(&value));
         let Some(id) = built.and_then(|built| self.index_id().filter(|id| built.contains(id)))
         else {
             return;
@@ -108,7 +111,7 @@ impl World {
     pub(crate) fn surplus_entries(&self) -> Vec<(usize, Bytes)> {
         let id = self.index_id();
         let is_of_other_index = |entry: &Bytes| {
-            index::record_of(entry).is_some_and(|key| {
+            secondary_index::record_key_of_entry(entry).is_some_and(|key| {
                 Some(key.bucket) == self.layout.document_bucket
                     || self.bulk_loads.oracle.retains(key.bucket.0)
             })

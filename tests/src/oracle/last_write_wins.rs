@@ -76,13 +76,18 @@ impl LwwOracle {
     /// returned version, or the delete or expired value that the response hides.
     pub fn check_read(
         history: &History,
-        session: &ReadOracle,
+        read_oracle: &ReadOracle,
         read: &PendingRead,
         listing: &SiblingList,
         shown: &[OpIndex],
     ) -> CheckResult {
-        let result = Self::check_current(history, session, read, listing, shown);
-        if result.is_err() && exempt_if(session.raced_with_loss(read), GUARANTEE, LOST_DURING_READ)
+        let result = Self::check_current(history, read_oracle, read, listing, shown);
+        if result.is_err()
+            && exempt_if(
+                read_oracle.raced_with_loss(read),
+                GUARANTEE,
+                LOST_DURING_READ,
+            )
         {
             return Ok(());
         }
@@ -91,7 +96,7 @@ impl LwwOracle {
 
     fn check_current(
         history: &History,
-        session: &ReadOracle,
+        read_oracle: &ReadOracle,
         read: &PendingRead,
         listing: &SiblingList,
         shown: &[OpIndex],
@@ -100,7 +105,7 @@ impl LwwOracle {
             let replaced = history.op(index).replaced;
             if let Some((at, w, sites)) = replaced
                 && at < read.started
-                && session.must_see(
+                && read_oracle.must_see(
                     read.key,
                     read.r,
                     &VisibleWrite {
@@ -121,11 +126,11 @@ impl LwwOracle {
         let timestamps = shown
             .iter()
             .flat_map(|&index| &history.op(index).timestamps);
-        let forgotten = session.lww.as_ref();
+        let forgotten = read_oracle.lww.as_ref();
         let forgotten = forgotten.and_then(|latest| latest.purged_timestamp(read.key));
         let reached = timestamps.max().copied().max(forgotten);
         for (timestamp, known) in &read.lww_frontier {
-            if reached < Some(*timestamp) && session.must_see(read.key, read.r, known) {
+            if reached < Some(*timestamp) && read_oracle.must_see(read.key, read.r, known) {
                 let detail = format!(
                     "a read of key {} with r = {} started at {} shows {shown:?} with timestamp \
                      {reached:?}, below that of {known:?}, {timestamp}",

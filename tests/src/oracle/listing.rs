@@ -34,7 +34,7 @@ pub fn compare(
 /// would have to return a value, unless a delete or an expiring value may have replaced that value.
 pub fn check_omitted_key(
     history: &History,
-    session: &ReadOracle,
+    read_oracle: &ReadOracle,
     read: &PendingRead,
     at: u64,
 ) -> CheckResult {
@@ -51,10 +51,14 @@ pub fn check_omitted_key(
         .iter()
         .chain(read.lww_frontier.iter().map(|(_, known)| known));
     let required =
-        known.find(|known| !may_be_gone(known.op) && session.must_see(read.key, read.r, known));
-    match required
-        .filter(|_| !exempt_if(session.raced_with_loss(read), GUARANTEE, LOST_DURING_READ))
-    {
+        known.find(|known| !may_be_gone(known.op) && read_oracle.must_see(read.key, read.r, known));
+    match required.filter(|_| {
+        !exempt_if(
+            read_oracle.raced_with_loss(read),
+            GUARANTEE,
+            LOST_DURING_READ,
+        )
+    }) {
         Some(known) => {
             let key = read.key;
             let started = read.started;

@@ -5,7 +5,7 @@
 //! has no delay: it must match after every crash.
 
 use super::{CheckResult, Violation};
-use crate::{oracle::resource_limits::QueueGauge, process::Process};
+use crate::{oracle::resource_limits::QueueGauge, simulated_node::Process};
 
 pub(crate) const GUARANTEE: &str = "merkle truth (P5, W15)";
 
@@ -21,11 +21,11 @@ pub fn disagreement<'a>(processes: impl IntoIterator<Item = &'a Process>) -> Opt
         else {
             return Some(format!("{}: its tree is not ready", process.name));
         };
-        for pair in node.view().pair_reports() {
+        for pair in node.view().peer_sync_reports() {
             let peer = processes.iter().find(|other| other.id == pair.peer);
             let peer = peer.and_then(|other| other.machine.as_ref());
             let theirs = peer
-                .map(|peer| peer.view().pair_reports())
+                .map(|peer| peer.view().peer_sync_reports())
                 .unwrap_or_default();
             let theirs = theirs
                 .iter()
@@ -57,7 +57,7 @@ pub fn check_against_store(process: &Process, at: u64) -> CheckResult {
         let detail = format!("{}: a record is still unreadable", process.name);
         return Err(Violation::new(GUARANTEE, at, detail));
     };
-    match node.view().audit_tree(&objects) {
+    match node.view().audit_merkle_tree(&objects) {
         None => Ok(()),
         Some(detail) => {
             let detail = format!("{}: {detail}", process.name);

@@ -4,14 +4,14 @@
 //! `read_consistency` checks the later reads, but those seldom come before the replicas have converged
 //! anyway.
 
-use quorate_core::model::versions::{ContextKey, VersionVector};
+use quorate_core::model::versions::{ContextMacKey, VersionVector};
 use quorate_ring::NodeId;
 use quorate_wire::GetReply;
 
 use super::{CheckResult, Violation, read_consistency::PendingRead};
 use crate::{
     clients::history::index_of,
-    process::{CLUSTER_ID, CONTEXT_SECRET},
+    simulated_node::{CLUSTER_ID, CONTEXT_SECRET},
     world::World,
 };
 
@@ -26,11 +26,11 @@ impl World {
         groups: impl Iterator<Item = &'a [NodeId]>,
     ) -> CheckResult {
         let key = &self.layout.record_keys[index_of(read.key)];
-        let secret = ContextKey::new(CONTEXT_SECRET);
+        let secret = ContextMacKey::new(CONTEXT_SECRET);
         let Some(Ok(context)) = reply
             .context
             .as_ref()
-            .map(|sealed| secret.open(CLUSTER_ID, key, sealed))
+            .map(|sealed| secret.verify_and_decode(CLUSTER_ID, key, sealed))
         else {
             return Ok(());
         };

@@ -3,20 +3,20 @@
 //! A response is checked when the node sends it, because it must be correct even if it never reaches the
 //! client.
 
-pub mod deltas;
-pub mod digests;
+pub mod delta_write_counts;
+pub mod digest_read_counts;
 mod gc;
 pub mod hints;
-pub(crate) mod process;
-mod time;
+pub(crate) mod node_inputs_and_outputs;
+mod timestamps_and_expiry;
 mod transfers;
 
 use std::{rc::Rc, sync::Arc};
 
 use bytes::Bytes;
 use quorate_core::{
-    effect::event::{CoveragePoint, Event as NodeEvent},
-    model::versions::{ContextKey, Dot, OpId, SEEN_OPS_MAX},
+    effect::observability_event::{CoveragePoint, Event as NodeEvent},
+    model::versions::{ContextMacKey, Dot, OpId, SEEN_OPS_MAX},
     storage::{
         Table,
         format::{self, Record},
@@ -35,11 +35,12 @@ use crate::{
         workload::{Attempt, Call, versions},
     },
     oracle::{
-        CheckResult, SiblingList, Violation, availability, causality, chunks, conditional_writes,
-        contexts, definite_failures, directory_fencing, durability, exempt_if, idempotence, merkle,
-        phantom_values, read_consistency::PendingRead, resource_limits, sizes,
+        CheckResult, SiblingList, Violation, availability, causality, chunk_references,
+        conditional_writes, durability, exempt_if, failed_writes_not_applied, forged_contexts,
+        idempotence, merkle, phantom_values, read_consistency::PendingRead, record_size_limit,
+        resource_limits, stale_data_dir_fencing,
     },
-    process::{CLUSTER_ID, CONTEXT_SECRET},
+    simulated_node::{CLUSTER_ID, CONTEXT_SECRET},
     world::{Event, World},
 };
 
@@ -89,7 +90,8 @@ impl World {
             NodeEvent::Covered(mark) => {
                 self.counters.compactions +=
                     u64::from(*mark == CoveragePoint::CounterCompactionAgreed);
-                self.queries.leaf_walks += u64::from(*mark == CoveragePoint::WideLeafCompared);
+                self.queries.subrange_requests +=
+                    u64::from(*mark == CoveragePoint::WideLeafCompared);
                 if *mark == CoveragePoint::TransferCursorStored {
                     self.interrupt_transfer(node);
                 }
@@ -197,11 +199,11 @@ impl World {
             .enumerate()
             .try_for_each(|(node, process)| {
                 let is_exempt = |chunk: &Bytes| {
-                    self.exempts_entry(chunks::GUARANTEE, node, |key| {
+                    self.exempts_entry(chunk_references::GUARANTEE, node, |key| {
                         chunk.starts_with(&key.store_key())
                     })
                 };
-                chunks::match_records(process, is_exempt, self.now)
+                chunk_references::match_records(process, is_exempt, self.now)
             })
     }
 
@@ -219,7 +221,7 @@ impl World {
     fn check_fenced(&mut self, node: usize) -> bool {
         if !self.tampered_dirs.contains(&node) {
             let name = &self.processes[node].name;
-            self.record_check(Err(directory_fencing::wrongly_fenced(name, self.now)));
+            self.record_check(Err(stale_data_dir_fencing::wrongly_fenced(name, self.now)));
         }
         false
     }
@@ -255,9 +257,9 @@ impl World {
             let detail = format!("{index:?} was applied to {key:?}");
             self.record_check(Err(Violation::new("no phantom (P8)", at, detail)));
         }
-        let result = definite_failures::check_not_rejected(&self.history, index, at);
+        let result = failed_writes_not_applied::check_not_rejected(&self.history, index, at);
         self.record_check(result);
-        let result = contexts::check_not_forged(&self.history, index, at);
+        let result = forged_contexts::check_not_forged(&self.history, index, at);
         self.record_check(result);
         let op = &mut self.history.ops[index.index()];
         if op.reuse == IdReuse::Tried {
@@ -334,7 +336,7 @@ impl World {
     ) -> Result<Option<ReadContext>, Violation> {
         match (&attempt.call, response) {
             (Call::Write(index), Response::Error(error)) => {
-                contexts::check_rejection(&self.history, *index, error.code, self.now)?;
+                forged_contexts::check_rejection(&self.history, *index, error.code, self.now)?;
                 idempotence::check_rejection(&self.history, *index, error.code, self.now)?;
                 let history = &mut self.history;
                 let session = &self.read_oracle;
@@ -342,7 +344,7 @@ impl World {
                     history, session, *index, error.code, self.now,
                 )?;
                 if error.code != ErrorCode::UnknownOutcome {
-                    definite_failures::check_rejection(
+                    failed_writes_not_applied::check_rejection(
                         &mut self.history,
                         *index,
                         error.code,
@@ -402,7 +404,7 @@ impl World {
                 self.check_assigned_expiry(self.history.op(*index), reply)?;
                 conditional_writes::check_ack(self.history.op(*index), reply, self.now)?;
                 let bytes_max = self.options.limits.siblings_bytes_max;
-                sizes::check_ack(self.history.op(*index), reply, bytes_max, self.now)?;
+                record_size_limit::check_ack(self.history.op(*index), reply, bytes_max, self.now)?;
                 Ok(self.read_context(&listing, Some(&reply.context)))
             }
             (Call::Read(read), Response::Got(reply)) => {
@@ -459,7 +461,7 @@ impl World {
         }
         let listing = SiblingList { key, at, ops };
         causality::check_siblings(&self.history, &listing)?;
-        definite_failures::check_siblings(&self.history, &listing)?;
+        failed_writes_not_applied::check_siblings(&self.history, &listing)?;
         idempotence::check_siblings(&self.history, &listing)?;
         conditional_writes::check_siblings(&self.history, &self.read_oracle, &listing)?;
         Ok(listing)
@@ -691,8 +693,8 @@ impl World {
         let mut ops = listing.ops.clone();
         if self.deleted_keys.contains(&listing.key) {
             let key = &self.layout.record_keys[index_of(listing.key)];
-            let secret = ContextKey::new(CONTEXT_SECRET);
-            let opened = secret.open(CLUSTER_ID, key, context).ok()?;
+            let secret = ContextMacKey::new(CONTEXT_SECRET);
+            let opened = secret.verify_and_decode(CLUSTER_ID, key, context).ok()?;
             let named = opened.seen_ops.len();
             for op in opened.seen_ops {
                 if let Some(index) = self.history.find_by_id(op.id)
@@ -728,8 +730,12 @@ impl World {
     pub(crate) fn record_connection_refused(&mut self, attempt: &Attempt) {
         if let Call::Write(index) = attempt.call {
             let code = ErrorCode::Unavailable;
-            let result =
-                definite_failures::check_rejection(&mut self.history, index, code, self.now);
+            let result = failed_writes_not_applied::check_rejection(
+                &mut self.history,
+                index,
+                code,
+                self.now,
+            );
             self.record_check(result);
         }
     }
@@ -758,9 +764,9 @@ impl World {
                 self.now,
             ));
             if let Some(node) = &process.machine
-                && !node.view().hedging().is_within_budget()
+                && !node.view().hedged_read_stats().is_within_budget()
             {
-                let hedging = node.view().hedging();
+                let hedging = node.view().hedged_read_stats();
                 results.push(Err(resource_limits::excess_hedging(
                     &process.name,
                     &hedging,

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use quorate_core::message::{
     Message,
     anti_entropy::{BatchLimits, TreeMessage},
-    range::RangeKind,
+    range_read::RangeReadPurpose,
 };
 use quorate_wire::{GetReply, Name, QueryItem, QueryRange, QueryReply, QueryRequest, QuerySource};
 
@@ -184,7 +184,10 @@ impl World {
     /// Checks that a message respects the limits on query rows and anti-entropy keys, and counts them.
     pub(crate) fn check_row_limits(&mut self, from: usize, to: usize, message: &Message) {
         if let Message::ReadRange { id, request, .. } = message
-            && matches!(request.kind, RangeKind::Items { .. } | RangeKind::Index(_))
+            && matches!(
+                request.kind,
+                RangeReadPurpose::Items { .. } | RangeReadPurpose::Index(_)
+            )
         {
             self.queries.range_reads.insert((from, *id));
         }
@@ -202,9 +205,9 @@ impl World {
         {
             self.queries.leaf_keys += entries.len();
             let portions = if self.is_same_site(from, to) {
-                BatchLimits::SAME_SITE
+                BatchLimits::SAME_SITE_LIMITS
             } else {
-                BatchLimits::CROSS_SITE
+                BatchLimits::CROSS_SITE_LIMITS
             };
             (
                 entries.len(),

@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use quorate_core::{
     cluster::buckets::Bucket,
-    message::{Message, ReplicaState, RpcId, hint::HintMessage},
+    message::{Message, ReplicaKeyState, RpcId, hint::HintMessage},
     node::Node,
 };
 use quorate_ring::{ClusterConfig, NodeId, Phase, Ring, RingEpoch, SiteOwners, Token};
@@ -26,8 +26,8 @@ use quorate_wire::{Condition, GetReply, Mode, Request, Response, Sites, WriteRep
 use super::{CheckResult, Violation, exempt_if};
 use crate::{
     clients::workload::{Attempt, Call},
-    process::Input,
-    world::{World, key_layout::TOKEN_SEED},
+    simulated_node::Input,
+    world::{World, key_owners::TOKEN_SEED},
 };
 
 const GUARANTEE: &str = "quorums (P1, P3)";
@@ -52,7 +52,7 @@ struct RequestedQuorum {
     /// PR or PW, if the request overrides the bucket's setting.
     primaries: Option<u8>,
     is_sloppy: bool,
-    asks_all_sites: bool,
+    needs_all_sites: bool,
     has_condition: bool,
     /// The operation id of a write; `None` for a read.
     op_id: Option<Bytes>,
@@ -93,11 +93,11 @@ impl RequestedQuorum {
         (bucket.info.mode != Mode::Strong).then(|| Self {
             arrived: now,
             epoch: machine.view().config().epoch,
-            token: Token::of(TOKEN_SEED, &bucket.info.name, key),
+            token: Token::for_key(TOKEN_SEED, &bucket.info.name, key),
             total: None,
             primaries: None,
             is_sloppy: bucket.info.sloppy,
-            asks_all_sites: false,
+            needs_all_sites: false,
             has_condition: false,
             op_id: None,
             bucket,
@@ -110,7 +110,7 @@ impl RequestedQuorum {
             total: write.w,
             primaries: write.pw,
             is_sloppy: write.sloppy.unwrap_or(defaults.is_sloppy),
-            asks_all_sites: write.sites == Some(Sites::All),
+            needs_all_sites: write.sites == Some(Sites::All),
             has_condition: write.condition != Condition::None,
             op_id: Some(write.op_id.clone()),
             ..defaults
@@ -127,7 +127,7 @@ impl RequestedQuorum {
         Some(Self {
             total: get.r,
             primaries: get.pr,
-            asks_all_sites: get.sites == Some(Sites::All),
+            needs_all_sites: get.sites == Some(Sites::All),
             ..Self::new(machine, &get.bucket, &get.key, now)?
         })
     }
@@ -147,8 +147,8 @@ impl RequestedQuorum {
     /// only that a majority quorum stays a majority, and only if the ring's settings are `current`.
     fn groups_in<'a>(&self, ring: &'a Ring, site: &str, current: bool) -> Vec<ReplicaGroup<'a>> {
         let info = &self.bucket.info;
-        let partition = ring.partitions().of(self.token);
-        let serving = ring.serving_owners(partition, info.placement(), site);
+        let partition = ring.partitions().partition_of_token(self.token);
+        let serving = ring.owners_serving_site(partition, info.placement(), site);
         let (total, primaries) = if self.op_id.is_some() {
             (info.w, info.pw)
         } else {
@@ -176,7 +176,7 @@ impl RequestedQuorum {
             }
         };
         ring.site_owners(partition, info.placement())
-            .filter(|owners| self.asks_all_sites || Some(*owners) == serving)
+            .filter(|owners| self.needs_all_sites || Some(*owners) == serving)
             .map(group)
             .collect()
     }
@@ -230,7 +230,7 @@ impl Coordinator {
                 }
             }
             Message::Forwarded { .. } => self.epoch = None,
-            Message::Fetched { id, reply } if reply.state != ReplicaState::Unreadable => {
+            Message::Fetched { id, reply } if reply.state != ReplicaKeyState::Unreadable => {
                 self.record_response(from, *id, !reply.suspect);
             }
             Message::Hint {
@@ -421,7 +421,7 @@ impl World {
         let holders: BTreeSet<_> = reply
             .durable_on
             .iter()
-            .map(|name| NodeId::of_name(name))
+            .map(|name| NodeId::from_name(name))
             .collect();
         let hinted = if quorum.is_sloppy { reply.hinted } else { 0 };
         for group in reading.iter().chain(&other) {

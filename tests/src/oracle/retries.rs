@@ -1,11 +1,11 @@
 //! P6: a retry within 30 seconds gets a definite response, however busy its key is and whatever other
 //! clients' clocks show. Only the date in a write's own operation id can cause its rejection.
 
-use quorate_core::{effect::event::Event, node::Node};
+use quorate_core::{effect::observability_event::Event, node::Node};
 use quorate_wire::{Limit, OpIdParts, Request, Response};
 
 use super::{CheckResult, Violation, bulk_loads, exempt_if};
-use crate::world::{World, clock::unix_ms, key_layout::COUNTER_BUCKET, rng::nanos};
+use crate::world::{World, clock::unix_ms, key_owners::COUNTER_BUCKET, rng::nanos};
 
 const GUARANTEE: &str = "definite retry (P6)";
 /// For how long a key must recognise a retry, in nanoseconds.
@@ -35,7 +35,7 @@ impl World {
             && let Some(index) = self.history.find_by_id(op.id)
             && let Some(ms) = machine
                 .view()
-                .time_ms(self.processes[node].clock.moment(self.now))
+                .cluster_time_ms(self.processes[node].clock.moment(self.now))
         {
             self.history.ops[index.index()].cluster_ms.get_or_insert(ms);
             self.history.cluster_ms = self.history.cluster_ms.max(ms);
@@ -50,7 +50,7 @@ impl World {
             return Ok(());
         };
         let id = write.op_id[..].try_into().map_or(0, u128::from_be_bytes);
-        let in_id_ms = match OpIdParts::of(id) {
+        let in_id_ms = match OpIdParts::from_op_id(id) {
             OpIdParts::Sequenced { date_ms: ms, .. } | OpIdParts::UuidV7 { clock_ms: ms } => ms,
             OpIdParts::Opaque => write.issued_ms,
         };

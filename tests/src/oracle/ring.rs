@@ -133,7 +133,10 @@ impl RingHistory {
         let hash = config.hash();
         let known = *self.hashes.entry(epoch).or_insert(hash);
         if known != hash {
-            let detail = format!("two configurations for epoch {epoch}, one is {:?}", config.note);
+            let detail = format!(
+                "two configurations for epoch {epoch}, one is {:?}",
+                config.note
+            );
             return Err(Violation::new(GUARANTEE, at, detail));
         }
         let before = self.hashes.get(&(epoch - 1));
@@ -150,14 +153,14 @@ impl RingHistory {
             self.moving_since = at;
         }
         for voter in &config.voters {
-            let before = self.newest.is_suspended(voter.node);
-            let now = config.is_suspended(voter.node);
+            let before = self.newest.is_suspended_for_rebuild(voter.node);
+            let now = config.is_suspended_for_rebuild(voter.node);
             if now && !before {
-                let ring = config.ring.hash();
+                let ring_hash = config.ring.hash();
                 let lost = DirectoryLoss {
                     epoch,
                     at,
-                    ring_hash: ring,
+                    ring_hash,
                     is_current: now,
                 };
                 self.directory_losses.insert(voter.node, lost);
@@ -185,13 +188,13 @@ fn min_size(config: &ClusterConfig) -> usize {
 fn check_partition_owners(config: &ClusterConfig, at: u64) -> CheckResult {
     let ring = &config.ring;
     let in_site = |site| {
-        ring.members_in(site)
+        ring.members_in_site(site)
             .count()
             .min(ring.replicas_limit().into())
     };
     let want: usize = ring.sites().map(in_site).sum();
     for partition in (0..ring.partitions().count()).map(Partition) {
-        let owners = ring.partition_owners(partition, Placement::ALL);
+        let owners = ring.partition_owners(partition, Placement::ALL_REPLICAS);
         let distinct: BTreeSet<_> = owners.iter().collect();
         let has_non_member = owners.iter().any(|node| ring.member(*node).is_none());
         if distinct.len() != want || owners.len() != want || has_non_member {

@@ -19,12 +19,12 @@ use quorate_core::{
         anti_entropy::TreeMessage,
         gc::{GcMessage, GcReadiness},
         hint::HintMessage,
-        range::RangePage,
-        ring::RingMessage,
+        range_read::RangePage,
+        ring_change::RingMessage,
     },
     model::gc_epoch::GcEpoch,
     node::Node,
-    storage::{Command, RecordKey, Table, Write, feed::LogPosition, index},
+    storage::{Command, RecordKey, Table, Write, change_log::LogPosition, secondary_index},
 };
 use quorate_ring::{ClusterConfig, NodeId, Partition, Phase, RingEpoch};
 use quorate_wire::{Request, WriteReply};
@@ -64,11 +64,10 @@ pub struct SiteOracle {
 pub(super) fn bucket_of(table: Table, key: &Bytes) -> Option<BucketId> {
     match table {
         Table::Objects => RecordKey::parse(key).map(|key| key.bucket),
-        Table::Hints => RecordKey::parse_hint(key).map(|(_, key)| key.bucket),
-        Table::Index => index::record_of(key).map(|key| key.bucket),
-        Table::DueWork => {
-            quorate_core::storage::due_work::DueWork::parse(key).map(|(_, key)| key.bucket)
-        }
+        Table::Hints => RecordKey::parse_hint_store_key(key).map(|(_, key)| key.bucket),
+        Table::Index => secondary_index::record_key_of_entry(key).map(|key| key.bucket),
+        Table::DueWork => quorate_core::storage::expiry_gc_schedule::DueWork::parse_row_key(key)
+            .map(|(_, key)| key.bucket),
         Table::Feed => LogPosition::parse(key).map(|(bucket, _)| bucket),
         // Chunks are written and deleted with their records.
         Table::Meta | Table::Trees | Table::Chunks => None,
@@ -95,7 +94,7 @@ fn sites_of_buckets(config: &ClusterConfig) -> Vec<(BucketId, String)> {
     let sites = buckets.flat_map(|bucket| {
         let placement = bucket.info.placement();
         let rings = old.into_iter().chain([&config.ring]);
-        let sites = rings.flat_map(move |ring| ring.site_counts(placement));
+        let sites = rings.flat_map(move |ring| ring.replicas_per_site(placement));
         sites.map(move |(site, _)| (bucket.id, site.to_owned()))
     });
     sites.collect()
@@ -120,7 +119,7 @@ impl SiteOracle {
         self.placement_changed |= config
             .old_ring
             .as_ref()
-            .is_some_and(|old| old.rules() != config.ring.rules());
+            .is_some_and(|old| old.placement_rules() != config.ring.placement_rules());
         for (bucket, site) in sites_of_buckets(config) {
             self.allowed_sites.entry(bucket).or_default().insert(site);
         }
@@ -146,7 +145,7 @@ impl World {
         let sites = &self.options.sites;
         let ring = &self.rings.newest().ring;
         let serving = sites.client_sites.first().and_then(|site| {
-            ring.serving_owners(Partition(0), self.layout.placement, SITES[*site])
+            ring.owners_serving_site(Partition(0), self.layout.placement, SITES[*site])
         });
         serving.is_none_or(|owners| owners.site == SITES[sites.site(node)])
     }
@@ -243,7 +242,7 @@ impl World {
         if !self.options.sites.is_on() {
             return Ok(());
         }
-        let serving = ring.serving_owners(
+        let serving = ring.owners_serving_site(
             Partition(0),
             placement,
             SITES[self.options.sites.site(node)],
@@ -368,7 +367,7 @@ impl World {
             Message::RangePage { page, .. } => {
                 transferred = page
                     .iter()
-                    .flat_map(RangePage::transferred)
+                    .flat_map(RangePage::transferred_records)
                     .collect::<Vec<_>>();
                 transferred.iter().map(|item| &item.key).collect()
             }

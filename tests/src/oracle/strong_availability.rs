@@ -21,7 +21,7 @@ pub fn has_majorities(
     placement: Placement,
     healthy: &[NodeId],
 ) -> bool {
-    let votes = |node: &&NodeId| healthy.contains(node) && !config.is_suspended(**node);
+    let votes = |node: &&NodeId| healthy.contains(node) && !config.is_suspended_for_rebuild(**node);
     let old = config
         .old_ring
         .as_ref()

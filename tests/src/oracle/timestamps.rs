@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 
 use quorate_core::{
     message::Message,
-    model::versions::{ContextKey, HlcTimestamp},
+    model::versions::{ContextMacKey, HlcTimestamp},
     node::Node,
 };
 use quorate_wire::{OpIdParts, Request};
@@ -23,7 +23,7 @@ use quorate_wire::{OpIdParts, Request};
 use super::{CheckResult, SiblingList, Violation};
 use crate::{
     clients::history::{History, IdReuse, OpIndex, OpStatus, index_of},
-    process::{CLUSTER_ID, CONTEXT_SECRET, Input},
+    simulated_node::{CLUSTER_ID, CONTEXT_SECRET, Input},
     world::World,
 };
 
@@ -117,9 +117,9 @@ impl TimestampOracle {
         let Some(time_ms) = write.time_ms else {
             return Ok(());
         };
-        let most = before.map_or(0, HlcTimestamp::ms).max(time_ms) + ROUNDING_MS;
+        let most = before.map_or(0, HlcTimestamp::unix_ms).max(time_ms) + ROUNDING_MS;
         let oldest = time_ms - (at.saturating_sub(op.started) + CLOCK_TOLERANCE) / 1_000_000;
-        if !(oldest..=most).contains(&timestamp.ms()) {
+        if !(oldest..=most).contains(&timestamp.unix_ms()) {
             let detail = format!(
                 "{index:?} of key {} has timestamp {timestamp} at {time_ms}, after {before:?}",
                 op.key
@@ -188,7 +188,7 @@ pub(super) type WriteArrivals = BTreeMap<OpIndex, WriteArrival>;
 
 /// Returns the date that a library has put into an operation id, in Unix milliseconds.
 pub(super) fn date_ms(op_id: u128) -> Option<u64> {
-    let OpIdParts::Sequenced { date_ms, .. } = OpIdParts::of(op_id) else {
+    let OpIdParts::Sequenced { date_ms, .. } = OpIdParts::from_op_id(op_id) else {
         return None;
     };
     (date_ms != 0).then_some(date_ms)
@@ -200,8 +200,8 @@ impl World {
         let (writes, is_direct) = if let Input::Request(attempt) = input {
             if let Request::Put(write) | Request::Delete(write) = &attempt.request {
                 (std::slice::from_ref(write), true)
-            } else if let Request::WriteBatch(page) = &attempt.request {
-                (&page.writes[..], false)
+            } else if let Request::WriteBatch(batch) = &attempt.request {
+                (&batch.writes[..], false)
             } else {
                 return;
             }
@@ -213,7 +213,9 @@ impl World {
             return;
         };
         let process = &self.processes[node];
-        let time_ms = machine.view().time_ms(process.clock.moment(self.now));
+        let time_ms = machine
+            .view()
+            .cluster_time_ms(process.clock.moment(self.now));
         // If the node's time is off, its correction can make a waiting write late.
         let coordinates = is_direct
             && time_ms
@@ -286,12 +288,17 @@ impl World {
             }
             Some(WriteArrival::Repeated) => {
                 let key = &self.layout.record_keys[index_of(op.key)];
-                let secret = ContextKey::new(CONTEXT_SECRET);
-                let seen = op
-                    .seen
-                    .as_ref()
-                    .and_then(|seen| secret.open(CLUSTER_ID, key, &seen.context).ok()?.timestamp);
-                let original = op.id.and_then(|id| date_ms(id.id)).map(HlcTimestamp::at_ms);
+                let secret = ContextMacKey::new(CONTEXT_SECRET);
+                let seen = op.seen.as_ref().and_then(|seen| {
+                    secret
+                        .verify_and_decode(CLUSTER_ID, key, &seen.context)
+                        .ok()?
+                        .timestamp
+                });
+                let original = op
+                    .id
+                    .and_then(|id| date_ms(id.id))
+                    .map(HlcTimestamp::from_unix_ms);
                 original.filter(|original| {
                     *original < timestamp && seen.map(HlcTimestamp::next) < Some(timestamp)
                 })

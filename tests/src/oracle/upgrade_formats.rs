@@ -3,14 +3,14 @@
 //! The oracle ignores the code's version gates, because a missing gate is the bug to find. It uses the frozen
 //! formats in `upgrade_formats/v2.txt` and in this file, which change only after a release.
 
-mod serde_names;
+mod new_field_detection;
 
 use quorate_core::{
     node::{META_CONFIG_KEY, Node},
-    storage::{Table, Write, ring::META_VERSION_KEY},
+    storage::{Table, Write, cluster_state::META_VERSION_KEY},
 };
 
-pub(crate) use self::serde_names::check_value;
+pub(crate) use self::new_field_detection::check_value;
 
 pub(crate) const GUARANTEE: &str = "rolling upgrade";
 
@@ -46,7 +46,7 @@ pub(crate) fn check_write(write: &Write, has_begun: bool) -> Result<(), String> 
         return Ok(());
     };
     let is_known = match table {
-        Table::Objects | Table::Hints => !serde_names::is_new_record(value),
+        Table::Objects | Table::Hints => !new_field_detection::is_new_record(value),
         Table::Meta if has_begun && [META_VERSION_KEY, META_CONFIG_KEY].contains(&&key[..]) => true,
         Table::Meta => META_FORMATS.iter().any(|(known, format)| {
             (key == known || (known.ends_with(b"/") && key.starts_with(known)))
@@ -65,5 +65,5 @@ pub(crate) fn check_write(write: &Write, has_begun: bool) -> Result<(), String> 
 
 /// Checks the buckets and access rules that a node has adopted.
 pub(crate) fn check_definitions(node: &Node) -> Result<(), String> {
-    check_value(&(node.view().buckets(), node.view().access().rules()))
+    check_value(&(node.view().buckets(), node.view().access_rules().rules()))
 }

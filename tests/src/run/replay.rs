@@ -79,7 +79,7 @@ impl RunSpec {
     ///
     /// If the line has no seed, or the seed has other options in this build.
     pub fn from_line(line: &str) -> Result<Self, ReplayError> {
-        let mut plan = Self::new(0);
+        let mut spec = Self::new(0);
         let mut seed = None;
         let mut expected = None;
         let number = |text: &str| {
@@ -89,16 +89,16 @@ impl RunSpec {
         for word in line.split(|c: char| c.is_whitespace() || c == '\'' || c == '"') {
             match word.split_once('=') {
                 Some(("seed", value)) => seed = Some(number(value)?),
-                Some(("seconds", value)) => plan.seconds = Some(number(value)?),
-                Some(("encode", value)) => plan.encode = value != "no",
-                Some(("variant", value)) => plan.variant = number(value)?,
+                Some(("seconds", value)) => spec.seconds = Some(number(value)?),
+                Some(("encode", value)) => spec.encode = value != "no",
+                Some(("variant", value)) => spec.variant = number(value)?,
                 Some(("without", value)) => {
                     let set = DisabledFaults::parse(value);
-                    plan.disabled = set.ok_or_else(|| ReplayError::Malformed(value.to_owned()))?;
+                    spec.disabled = set.ok_or_else(|| ReplayError::Malformed(value.to_owned()))?;
                 }
                 Some(("extras", value)) => {
                     let set = DirFaults::parse(value);
-                    plan.dir_faults =
+                    spec.dir_faults =
                         set.ok_or_else(|| ReplayError::Malformed(value.to_owned()))?;
                 }
                 Some(("options", value)) => {
@@ -108,15 +108,15 @@ impl RunSpec {
                 Some(_) | None => {}
             }
         }
-        plan.seed = seed.ok_or_else(|| ReplayError::Malformed(line.to_owned()))?;
-        let found = plan.options().hash();
+        spec.seed = seed.ok_or_else(|| ReplayError::Malformed(line.to_owned()))?;
+        let found = spec.options().hash();
         match expected {
             Some(expected) if expected != found => Err(ReplayError::OptionsMismatch {
-                seed: plan.seed,
+                seed: spec.seed,
                 expected,
                 found,
             }),
-            Some(_) | None => Ok(plan),
+            Some(_) | None => Ok(spec),
         }
     }
 }
@@ -149,7 +149,7 @@ mod tests {
 
     #[test]
     fn replay_line_round_trips() {
-        let plan = RunSpec {
+        let spec = RunSpec {
             seconds: Some(7),
             encode: false,
             variant: 2,
@@ -157,16 +157,16 @@ mod tests {
             dir_faults: DirFaults::parse("wipe").expect("it exists"),
             ..RunSpec::new(77)
         };
-        assert_eq!(RunSpec::from_line(&plan.to_string()), Ok(plan));
+        assert_eq!(RunSpec::from_line(&spec.to_string()), Ok(spec));
     }
 
     #[test]
     fn variant_changes_rng_seed_but_keeps_options() {
-        let plan = RunSpec::new(77);
-        let mut options = RunSpec { variant: 1, ..plan }.options();
+        let spec = RunSpec::new(77);
+        let mut options = RunSpec { variant: 1, ..spec }.options();
         assert_ne!(options.seed, 77);
         options.seed = 77;
-        assert_eq!(options, plan.options());
+        assert_eq!(options, spec.options());
     }
 
     #[test]

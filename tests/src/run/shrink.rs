@@ -12,40 +12,40 @@ const SECOND: u64 = 1_000_000_000;
 
 /// Returns the smallest failing run found within the wall time `most`, and its report.
 #[must_use]
-pub fn shrink(plan: RunSpec, report: Report, most: Duration) -> (RunSpec, Report) {
+pub fn shrink(spec: RunSpec, report: Report, most: Duration) -> (RunSpec, Report) {
     let mut shrinker = Shrinker {
-        plan,
+        spec,
         report,
         until: Instant::now() + most,
     };
     shrinker.shorten();
     for knob in DisabledFaults::singletons() {
-        let without = shrinker.plan.disabled.union(knob);
-        if without != shrinker.plan.disabled {
+        let disabled = shrinker.spec.disabled.union(knob);
+        if disabled != shrinker.spec.disabled {
             shrinker.attempt(RunSpec {
-                disabled: without,
-                ..shrinker.plan
+                disabled,
+                ..shrinker.spec
             });
         }
     }
     shrinker.shorten();
-    (shrinker.plan, shrinker.report)
+    (shrinker.spec, shrinker.report)
 }
 
 struct Shrinker {
-    plan: RunSpec,
+    spec: RunSpec,
     report: Report,
     until: Instant,
 }
 
 impl Shrinker {
-    /// Runs the simpler `plan`, and keeps it if it still violates the same guarantee. Returns whether it was
+    /// Runs the simpler `spec`, and keeps it if it still violates the same guarantee. Returns whether it was
     /// kept.
-    fn attempt(&mut self, plan: RunSpec) -> bool {
-        if self.until <= Instant::now() || plan.options() == self.plan.options() {
+    fn attempt(&mut self, spec: RunSpec) -> bool {
+        if self.until <= Instant::now() || spec.options() == self.spec.options() {
             return false;
         }
-        let report = run_catching_panics(plan, false);
+        let report = run_catching_panics(spec, false);
         let guarantee = |report: &Report| {
             report
                 .violation
@@ -54,7 +54,7 @@ impl Shrinker {
         };
         let same = guarantee(&report) == guarantee(&self.report);
         if same {
-            self.plan = plan;
+            self.spec = spec;
             self.report = report;
         }
         same
@@ -67,26 +67,26 @@ impl Shrinker {
             .violation
             .as_ref()
             .map_or(0, |violation| violation.at);
-        let now = self.plan.options().duration / SECOND;
+        let now = self.spec.options().duration / SECOND;
         let seconds = at / SECOND + 1;
         if seconds > 1 && seconds < now {
             self.attempt(RunSpec {
                 seconds: Some(seconds),
-                ..self.plan
+                ..self.spec
             });
         }
         for _ in 0..8 {
-            let now = self.plan.options().duration / SECOND;
+            let now = self.spec.options().duration / SECOND;
             let halves = [now / 2, now * 3 / 4];
             let shorter = halves
                 .into_iter()
                 .filter(|&seconds| seconds > 0 && seconds < now);
             let done = shorter.map(|seconds| RunSpec {
                 seconds: Some(seconds),
-                ..self.plan
+                ..self.spec
             });
             let plans: Vec<RunSpec> = done.collect();
-            if !plans.into_iter().any(|plan| self.attempt(plan)) {
+            if !plans.into_iter().any(|spec| self.attempt(spec)) {
                 return;
             }
         }

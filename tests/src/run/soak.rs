@@ -68,11 +68,11 @@ impl Speed {
 
 impl Summary {
     /// Runs one simulation, and adds its results to this summary.
-    pub fn run(&mut self, plan: RunSpec, print: bool) -> Report {
+    pub fn run(&mut self, spec: RunSpec, print: bool) -> Report {
         let before = cpu_time();
-        let report = run_catching_panics(plan, print);
+        let report = run_catching_panics(spec, print);
         let busy = cpu_time().saturating_sub(before);
-        let speed = if plan.encode {
+        let speed = if spec.encode {
             &mut self.encoded_speed
         } else {
             &mut self.unencoded_speed
@@ -89,16 +89,16 @@ impl Summary {
         }
         self.exemptions.add(&report.exemptions);
         if let Some(violation) = &report.violation {
-            self.violations.push((plan, violation.clone()));
+            self.violations.push((spec, violation.clone()));
         }
         report
     }
 
     /// Repeats a simulation without serialising its messages, and checks that the run's hash stays the same.
-    pub fn rerun_unencoded(&mut self, plan: RunSpec, report: &Report) {
+    pub fn rerun_unencoded(&mut self, spec: RunSpec, report: &Report) {
         let unencoded = RunSpec {
             encode: false,
-            ..plan
+            ..spec
         };
         let before = cpu_time();
         let second = run_catching_panics(unencoded, false);
@@ -107,7 +107,7 @@ impl Summary {
         if second.hash != report.hash && report.violation.is_none() {
             let detail = "encoding changes what happens".to_owned();
             let violation = Violation::new("determinism (W18)", second.simulated_ns, detail);
-            self.violations.push((plan, violation));
+            self.violations.push((spec, violation));
         }
     }
 
@@ -133,9 +133,9 @@ impl Summary {
 }
 
 /// Runs one simulation. A panic is reported as a violated guarantee; its message goes to stderr.
-pub(crate) fn run_catching_panics(plan: RunSpec, print: bool) -> Report {
-    panic::catch_unwind(|| super::run(plan.options(), print)).unwrap_or_else(|_| Report {
-        seed: plan.seed,
+pub(crate) fn run_catching_panics(spec: RunSpec, print: bool) -> Report {
+    panic::catch_unwind(|| super::run(spec.options(), print)).unwrap_or_else(|_| Report {
+        seed: spec.seed,
         violation: Some(Violation::new(
             "no panic (P8)",
             0,
@@ -206,10 +206,10 @@ pub fn soak(soak: SoakOptions, progress: impl Fn(&Report) + Sync) -> Summary {
                     if soak.seeds <= seed - soak.first_seed {
                         break;
                     }
-                    let plan = RunSpec::new(seed);
-                    let report = own.run(plan, false);
-                    if plan.seed.is_multiple_of(10) {
-                        own.rerun_unencoded(plan, &report);
+                    let spec = RunSpec::new(seed);
+                    let report = own.run(spec, false);
+                    if spec.seed.is_multiple_of(10) {
+                        own.rerun_unencoded(spec, &report);
                     }
                     progress(&report);
                     if !own.violations.is_empty() {

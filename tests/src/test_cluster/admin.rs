@@ -201,7 +201,8 @@ impl TestCluster {
             && machines
                 .filter_map(|process| process.machine.as_ref())
                 .all(|node| {
-                    node.view().is_settled() && node.view().config().hash() == newest.hash()
+                    node.view().is_data_movement_done()
+                        && node.view().config().hash() == newest.hash()
                 })
     }
 

@@ -4,7 +4,7 @@
 //! runs a little fast. Its wall clock has an offset that can jump. Neither may affect the data, and
 //! the oracles never read them.
 
-use quorate_core::effect::api::Moment;
+use quorate_core::effect::node_io::ClockReading;
 use quorate_gossip::Instant;
 
 /// Unix milliseconds at the start of every run.
@@ -57,11 +57,11 @@ impl Clock {
 
     /// Returns the node's clock readings at the simulated time `now`.
     #[must_use]
-    pub fn moment(&self, now: u64) -> Moment {
+    pub fn moment(&self, now: u64) -> ClockReading {
         let elapsed = now.saturating_sub(self.booted_at);
         let mono = elapsed + elapsed / 1_000 * self.drift_ppm / 1_000;
         let wall = unix_ms(now) + self.wall_offset_ms;
-        Moment {
+        ClockReading {
             mono: Instant::from_nanos(mono),
             wall_ms: wall.saturating_sub(OFFSET_BIAS_MS),
         }

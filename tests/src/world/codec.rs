@@ -27,7 +27,7 @@ pub(super) fn reencode_response(response: &Response) -> Response {
 
 fn one_frame(bytes: BytesMut) -> Frame {
     let mut reader = FrameReader::new();
-    reader.feed(bytes.freeze());
+    reader.push_bytes(bytes.freeze());
     let frame = reader.next_frame().expect(MUST_ROUND_TRIP);
     frame.expect(MUST_ROUND_TRIP)
 }

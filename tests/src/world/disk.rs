@@ -11,12 +11,13 @@ use std::{
 
 use bytes::Bytes;
 use quorate_core::storage::{
-    Command, Completion, Table, Write, chunks,
-    gap::Gap,
-    quarantine::{META_QUARANTINE_KEY, QUARANTINE_PREFIX},
+    Command, Completion, Table, Write,
+    lost_range::Gap,
+    record_chunks,
+    stale_record_quarantine::{META_IN_PROGRESS_KEY, QUARANTINE_PREFIX},
 };
 use quorate_store::{
-    CommitWorker, Durability, Engine, MemoryEngine, OpenReport, Persist, ScanBounds,
+    CommitWorker, Durability, Engine, MemoryEngine, OpenReport, ScanBounds, SyncMode,
     memory::{DiskImage, ValueCorruption},
 };
 use rand::SeedableRng;
@@ -98,7 +99,7 @@ impl Disk {
         {
             self.values_read += items.len();
         } else if matches!(completions[..], [Completion::Scanned { .. }])
-            && self.synced(Table::Meta, META_QUARANTINE_KEY).is_some()
+            && self.synced(Table::Meta, META_IN_PROGRESS_KEY).is_some()
         {
             // The quarantine is blocked on this failed scan, and no write can repair the record meanwhile.
             self.worker.engine_mut().end_read_errors();
@@ -203,7 +204,7 @@ impl Disk {
     pub fn crash(&mut self) {
         let group = mem::take(&mut self.commit_group);
         self.waiting.clear();
-        let reached = self.worker.poisoned().is_none() && self.rng.chance(500_000);
+        let reached = self.worker.fatal_error().is_none() && self.rng.chance(500_000);
         if reached {
             self.deleted_keys
                 .extend(group.iter().flat_map(deleted).cloned());
@@ -211,9 +212,11 @@ impl Disk {
             let writes: Vec<Write> = group.into_iter().flat_map(writes).collect();
             // Ignore an error: the writes then never reached the disk, which is also a valid outcome of a
             // crash.
-            let _ = self.worker.engine_mut().commit(&writes, Persist::Later);
+            let _ = self.worker.engine_mut().commit(&writes, SyncMode::Later);
         }
-        self.worker.engine_mut().crash(&mut self.engine_rng);
+        self.worker
+            .engine_mut()
+            .simulate_power_cut(&mut self.engine_rng);
     }
 
     /// Returns the store keys of the records deleted since the last call.
@@ -325,7 +328,7 @@ impl Disk {
     /// Fills the disk, or frees space again.
     pub fn set_full(&mut self, full: bool) {
         self.full = full;
-        self.worker.engine_mut().set_full(full);
+        self.worker.engine_mut().set_disk_full(full);
     }
 
     /// Returns the number of commits that took longer than usual.
@@ -426,7 +429,7 @@ impl Disk {
             ValueCorruption::Unreadable,
         ]);
         let engine = self.worker.engine_mut();
-        let first = chunks::keys(key, &record).next();
+        let first = record_chunks::chunk_keys(key, &record).next();
         first.is_some_and(|chunk| {
             engine.corrupt_key(&mut self.engine_rng, Table::Chunks, &chunk, rot)
         })
@@ -440,7 +443,7 @@ impl Disk {
     /// Returns the ranges in which records may be missing, because disk blocks were lost.
     #[must_use]
     pub fn gaps(&self) -> Vec<Gap> {
-        self.worker.engine().gaps().collect()
+        self.worker.engine().lost_token_ranges().collect()
     }
 
     /// Replaces one stored record by the value of another. Returns false if it does not exist.
@@ -462,7 +465,7 @@ impl Disk {
             value,
         };
         // Ignore an error: a full or failed disk just keeps the old record.
-        let _ = self.worker.engine_mut().commit(&[write], Persist::Now);
+        let _ = self.worker.engine_mut().commit(&[write], SyncMode::Now);
     }
 
     /// Silently removes one stored record. Returns false if it does not exist.
@@ -528,7 +531,7 @@ mod tests {
         for corrupt in &keys {
             let mut disk = Disk::new(Options::from_seed(1).disk, Rng::new(1, 0));
             let engine = disk.worker.engine_mut();
-            assert_eq!(engine.commit(&puts, Persist::Now), Ok(()));
+            assert_eq!(engine.commit(&puts, SyncMode::Now), Ok(()));
             assert!(engine.corrupt_key(
                 &mut disk.engine_rng,
                 table,

@@ -7,7 +7,7 @@
 use quorate_core::storage::{Command, Completion};
 
 use crate::{
-    process::{Input, PlannedCrash},
+    simulated_node::{Input, PlannedCrash},
     world::{Event, World},
 };
 

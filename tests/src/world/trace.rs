@@ -10,10 +10,10 @@ use std::{fmt, io::Write as _};
 use bytes::Bytes;
 use quorate_core::message::ForwardRequest;
 use quorate_core::message::{
-    AnnounceResponse,
-    fetch::{Fetch, FetchReply},
+    DataDirAnnounceResponse,
+    fetch_record::{Fetch, FetchReply},
 };
-use quorate_core::message::{Message, ReplicaState, RpcId};
+use quorate_core::message::{Message, ReplicaKeyState, RpcId};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// The running hash of all events of a run, and whether they are printed.
@@ -42,10 +42,10 @@ impl Trace {
     }
 
     /// Adds one event to the hash.
-    pub fn hash_event(&mut self, time: u64, position: u64, content: u64) {
+    pub fn hash_event(&mut self, time: u64, node: u64, content: u64) {
         self.events += 1;
         let mut hash = self.hash ^ time;
-        hash = hash.wrapping_mul(0xff51_afd7_ed55_8ccd).rotate_left(29) ^ position;
+        hash = hash.wrapping_mul(0xff51_afd7_ed55_8ccd).rotate_left(29) ^ node;
         hash = hash.wrapping_mul(0xc4ce_b9fe_1a85_ec53).rotate_left(31) ^ content;
         self.hash = hash.wrapping_mul(0x9fb2_1c65_1e98_df25);
     }
@@ -99,10 +99,10 @@ pub fn fingerprint(message: &Message) -> u64 {
             id,
             reply: FetchReply { state, .. },
         } => match state {
-            ReplicaState::Absent => hash_parts(6, *id, &[]),
-            ReplicaState::Present(record) => hash_parts(7, *id, record),
-            ReplicaState::NotModified => hash_parts(35, *id, &[]),
-            ReplicaState::Unreadable => hash_parts(8, *id, &[]),
+            ReplicaKeyState::Absent => hash_parts(6, *id, &[]),
+            ReplicaKeyState::Present(record) => hash_parts(7, *id, record),
+            ReplicaKeyState::NotModified => hash_parts(35, *id, &[]),
+            ReplicaKeyState::Unreadable => hash_parts(8, *id, &[]),
         },
         Message::ReadRange { id, request, .. } => hash_parts(9, *id, &request.keys.start),
         Message::RangePage { id, page } => hash_parts(10, *id, &head(page)),
@@ -128,11 +128,13 @@ pub fn fingerprint(message: &Message) -> u64 {
         Message::Strong { id, request, .. } => hash_parts(31, *id, &head(request)),
         Message::StrongVoted { id, vote } => hash_parts(45, *id, &head(vote)),
         Message::Members { members } => hash_parts(26, RpcId(0), members),
-        Message::Announce {
-            announcement: who, ..
-        } => hash_parts(27, RpcId(0), &who.incarnations.newest().1.to_le_bytes()),
-        Message::Announced(AnnounceResponse { nonce: mark, .. }) => {
-            hash_parts(28, RpcId(0), &mark.to_le_bytes())
+        Message::Announce { announcement, .. } => hash_parts(
+            27,
+            RpcId(0),
+            &announcement.incarnations.newest().1.to_le_bytes(),
+        ),
+        Message::Announced(DataDirAnnounceResponse { nonce, .. }) => {
+            hash_parts(28, RpcId(0), &nonce.to_le_bytes())
         }
         Message::Relay(relay) => hash_parts(39, relay.id, &relay.record),
         Message::Gossip(_) => 15,
@@ -178,7 +180,7 @@ pub fn approx_bytes(message: &Message) -> usize {
             Message::Fetched {
                 reply:
                     FetchReply {
-                        state: ReplicaState::Present(record),
+                        state: ReplicaKeyState::Present(record),
                         ..
                     },
                 ..
@@ -189,7 +191,7 @@ pub fn approx_bytes(message: &Message) -> usize {
             }
             Message::RangePage { page, .. } => page
                 .iter()
-                .map(|page| page.bytes() + 12 * page.rows.len())
+                .map(|page| page.size_bytes() + 12 * page.rows.len())
                 .sum(),
             Message::Tree { body, .. } => body.estimated_size(),
             Message::Hint { body, .. } => body.estimated_size(),

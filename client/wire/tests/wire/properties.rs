@@ -103,7 +103,7 @@ proptest! {
         let mut out = BytesMut::new();
         request.append_to(&mut out, id).unwrap();
         let mut reader = FrameReader::new();
-        reader.feed(out.freeze());
+        reader.push_bytes(out.freeze());
         let frame = reader.next_frame().unwrap().unwrap();
         prop_assert_eq!(frame.id, id);
         prop_assert_eq!(Request::decode(frame.kind, &frame.body).unwrap(), request);

@@ -29,14 +29,14 @@ use quorate_wire::{
 };
 use serde::{Deserialize, Deserializer, Serialize};
 
-pub use self::settings::{
+pub use self::validation::{
     BUCKET_NAME_BYTES_MAX, INDEXES_MAX, SIBLINGS_MAX, VALUE_BYTES_MAX, check_name, check_quorum,
 };
-use self::settings::{
-    POINTER_BYTES_MAX, apply_options, check_index, check_options, check_settings, invalid,
-    truncate_name,
+use self::validation::{
+    JSON_POINTER_BYTES_MAX, apply_options, check_index, check_options, check_settings,
+    invalid_argument_error, truncate_name,
 };
-use super::version_floors::VersionHistory;
+use super::strong_version_floors::VersionHistory;
 use crate::{
     message::BucketId,
     model::{
@@ -58,13 +58,13 @@ pub const DEFAULT_REPLICAS: u8 = 3;
 
 const FORMAT_VERSION: u16 = 1;
 /// The id of the default bucket. It is above the ids of all created buckets.
-const DEFAULT_ID: u64 = CREATORS_MAX << ID_COUNTER_BITS | 1;
+const DEFAULT_BUCKET_ID: u64 = ID_CREATOR_NODES_MAX << ID_COUNTER_BITS | 1;
 /// Number of low bits of a bucket id that hold a counter. The bits above hold a number that stands
 /// for the node that created the bucket.
 const ID_COUNTER_BITS: u32 = 40;
 /// The number of distinct creator (node) numbers in bucket ids, limited to keep the catalogue small. Nodes
 /// may share a number, because buckets are created one at a time.
-const CREATORS_MAX: u64 = 256;
+const ID_CREATOR_NODES_MAX: u64 = 256;
 
 /// The definition of a bucket.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -77,8 +77,8 @@ pub struct Bucket {
 
 impl Bucket {
     /// Returns the rules of the bucket's mode.
-    pub(crate) fn rules(&self) -> &'static BucketRules {
-        mode::of(&self.info)
+    pub(crate) fn mode_rules(&self) -> &'static BucketRules {
+        mode::bucket_rules(&self.info)
     }
 
     /// Returns the index of that name.
@@ -86,7 +86,7 @@ impl Bucket {
     /// # Errors
     ///
     /// `unknown_index`, with the command that lists the indexes.
-    pub fn index(&self, name: &str) -> Result<&IndexInfo, ErrorBody> {
+    pub fn find_index(&self, name: &str) -> Result<&IndexInfo, ErrorBody> {
         let found = self.info.indexes.iter().find(|index| index.name == name);
         found.ok_or_else(|| {
             let bucket = &self.info.name;
@@ -123,7 +123,7 @@ struct CatalogueEntry {
     #[serde(
         rename = "i",
         serialize_with = "BucketInfo::serialize",
-        deserialize_with = "shared"
+        deserialize_with = "deserialize_into_arc"
     )]
     info: Arc<BucketInfo>,
     #[serde(
@@ -144,7 +144,7 @@ impl CatalogueEntry {
         }
     }
 
-    fn floor(&self) -> BucketVersionFloor {
+    fn strong_version_floor(&self) -> BucketVersionFloor {
         BucketVersionFloor {
             version: self.info.version_floor.unwrap_or(0),
             gc_epoch: self.floor_gc_epoch,
@@ -153,15 +153,19 @@ impl CatalogueEntry {
 
     /// Raises the version floor to at least `minimum`.
     fn raise_version_floor(&mut self, history: &mut VersionHistory, minimum: Option<u64>) {
-        if let Some(minimum) = minimum.filter(|minimum| self.floor().version < *minimum) {
-            let floor = history.raise_floor(self.floor(), minimum);
+        if let Some(minimum) =
+            minimum.filter(|minimum| self.strong_version_floor().version < *minimum)
+        {
+            let floor = history.raise_floor(self.strong_version_floor(), minimum);
             Arc::make_mut(&mut self.info).version_floor = Some(floor.version);
             self.floor_gc_epoch = floor.gc_epoch;
         }
     }
 }
 
-fn shared<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Arc<BucketInfo>, D::Error> {
+fn deserialize_into_arc<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Arc<BucketInfo>, D::Error> {
     BucketInfo::deserialize(deserializer).map(Arc::new)
 }
 
@@ -196,9 +200,9 @@ pub struct Catalogue {
 /// The error for an encoded catalogue that is corrupt, or has a format unknown to this release.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the bucket catalogue or the access table is corrupt, or has an unsupported format")]
-pub struct BadCatalogue;
+pub struct CatalogueDecodeError;
 
-fn default_info(name: &str) -> BucketInfo {
+fn default_bucket_info(name: &str) -> BucketInfo {
     BucketInfo {
         id: None,
         name: name.to_owned(),
@@ -233,15 +237,17 @@ fn set_replica_count(info: &mut BucketInfo, n: u8) {
 
 /// Applies the ring's rule for `placement` to a bucket, and scales its N and quorums to match.
 fn apply_placement(info: &mut BucketInfo, ring: &Ring, placement: Placement) {
-    let Some(rule) = ring.rules().get(&placement) else {
+    let Some(rule) = ring.placement_rules().get(&placement) else {
         return;
     };
-    let n = if mode::of(info).has_tunable_quorums() {
+    let n = if mode::bucket_rules(info).has_tunable_quorums() {
         rule.counts.largest()
     } else {
         rule.counts.total()
     };
-    QuorumSettings::of(info).scaled(n).apply_to(info);
+    QuorumSettings::from_bucket(info)
+        .scaled_to_replicas(n)
+        .apply_to_bucket(info);
     info.placed = Some(BucketPlacement {
         id: placement,
         rule: rule.clone(),
@@ -252,31 +258,34 @@ impl Catalogue {
     /// Returns the catalogue of a new cluster, with only the default bucket. Its keys have at most
     /// `replicas_limit` replicas.
     #[must_use]
-    pub fn initial(replicas_limit: u8) -> Self {
-        let mut info = default_info(DEFAULT_BUCKET);
+    pub fn with_default_bucket(replicas_limit: u8) -> Self {
+        let mut info = default_bucket_info(DEFAULT_BUCKET);
         let n = info.n.min(replicas_limit.max(1));
         set_replica_count(&mut info, n);
-        let entry = CatalogueEntry::new(DEFAULT_ID, info);
+        let entry = CatalogueEntry::new(DEFAULT_BUCKET_ID, info);
         Self::from_entries(vec![entry], BTreeMap::new())
     }
 
     /// Decodes the catalogue of a cluster configuration, taking replica counts from the ring that serves
     /// reads. If no bucket was ever changed, returns the initial catalogue for `replicas_limit`.
-    pub fn of_config(config: &ClusterConfig, replicas_limit: u8) -> Result<Self, BadCatalogue> {
-        let ring = config.read_ring();
+    pub fn from_config(
+        config: &ClusterConfig,
+        replicas_limit: u8,
+    ) -> Result<Self, CatalogueDecodeError> {
+        let ring = config.ring_for_reads();
         if !config.buckets.is_empty() {
             let mut catalogue = Self::from_bytes(&config.buckets)?;
             // Only a placement can change a bucket's n.
-            if config.phase == Phase::Switched && !ring.rules().is_empty() {
+            if config.phase == Phase::Switched && !ring.placement_rules().is_empty() {
                 catalogue.in_old_ring = catalogue.by_id.clone();
             }
             catalogue.set_placements(&ring, &catalogue.placements_by_name());
             return Ok(catalogue);
         }
         // Committing the first placement rule stores a catalogue, so any rule here is the initial ring's.
-        let mut catalogue = Self::initial(replicas_limit);
+        let mut catalogue = Self::with_default_bucket(replicas_limit);
         let everywhere = ring
-            .placement(DEFAULT_PLACEMENT)
+            .placement_by_name(DEFAULT_PLACEMENT)
             .map(|id| (DEFAULT_BUCKET.to_owned(), id));
         catalogue.set_placements(&ring, &BucketPlacements(everywhere.into_iter().collect()));
         Ok(catalogue)
@@ -297,7 +306,7 @@ impl Catalogue {
         for (name, placement) in placements
             .0
             .iter()
-            .filter(|(_, placement)| placement.plain().is_none())
+            .filter(|(_, placement)| placement.as_replication_factor().is_none())
         {
             if let Some(entry) = self.entries.get_mut(name) {
                 apply_placement(Arc::make_mut(&mut entry.info), ring, *placement);
@@ -312,10 +321,10 @@ impl Catalogue {
     }
 
     /// Returns a bucket's quorums in the old ring, during the `Switched` phase of a ring change.
-    pub(crate) fn old_quorums(&self, id: BucketId) -> Option<QuorumSettings> {
+    pub(crate) fn old_ring_quorums(&self, id: BucketId) -> Option<QuorumSettings> {
         self.in_old_ring
             .get(&id)
-            .map(|info| QuorumSettings::of(info))
+            .map(|info| QuorumSettings::from_bucket(info))
     }
 
     fn from_entries(entries: Vec<CatalogueEntry>, id_counters: BTreeMap<u64, u64>) -> Self {
@@ -345,7 +354,7 @@ impl Catalogue {
         self.needs_timestamps = self
             .by_id
             .values()
-            .any(|info| mode::of(info).uses_timestamps);
+            .any(|info| mode::bucket_rules(info).uses_timestamps);
     }
 
     /// Returns the bucket of that name, or one of its generations if the name has the form `NAME@ID`.
@@ -355,11 +364,11 @@ impl Catalogue {
     /// `unknown_bucket`, with the command that creates one.
     pub fn find(&self, name: &str) -> Result<Bucket, ErrorBody> {
         self.find_generation(name)
-            .unwrap_or_else(|| self.find_served(name))
+            .unwrap_or_else(|| self.find_active_generation(name))
     }
 
     /// Returns the served generation of a bucket. Does not accept names of the form `NAME@ID`.
-    pub(crate) fn find_served(&self, name: &str) -> Result<Bucket, ErrorBody> {
+    pub(crate) fn find_active_generation(&self, name: &str) -> Result<Bucket, ErrorBody> {
         let entry = self.entry(name)?;
         Ok(Bucket {
             id: BucketId(entry.id),
@@ -403,9 +412,9 @@ impl Catalogue {
     /// True if this catalogue includes the creation of the bucket with this id, even if it was
     /// dropped since.
     fn was_ever_created(&self, id: u64) -> bool {
-        let creator = (id & !BucketId::SORTED) >> ID_COUNTER_BITS;
+        let creator = (id & !BucketId::SORTED_BUCKET_FLAG) >> ID_COUNTER_BITS;
         let last = self.id_counters.get(&creator).copied().unwrap_or(0);
-        id == DEFAULT_ID || id & ((1 << ID_COUNTER_BITS) - 1) <= last
+        id == DEFAULT_BUCKET_ID || id & ((1 << ID_COUNTER_BITS) - 1) <= last
     }
 
     /// Returns a bucket's placement (its replication factor). None if the bucket is unknown or was dropped.
@@ -422,27 +431,29 @@ impl Catalogue {
 
     /// Returns the bucket with this id, if it is strongly consistent (uses Paxos).
     #[must_use]
-    pub fn consensus_bucket(&self, id: BucketId) -> Option<Bucket> {
+    pub fn find_strong_bucket(&self, id: BucketId) -> Option<Bucket> {
         let info = self.by_id.get(&id)?.clone();
         let bucket = Bucket { id, info };
-        bucket.rules().uses_consensus().then_some(bucket)
+        bucket.mode_rules().uses_consensus().then_some(bucket)
     }
 
     /// Returns a strongly consistent bucket's version floor: every write to a key gets a higher version.
     pub(crate) fn version_floor(&self, id: BucketId) -> BucketVersionFloor {
         let entry = self.name(id).and_then(|name| self.entries.get(name));
-        entry.map(CatalogueEntry::floor).unwrap_or_default()
+        entry
+            .map(CatalogueEntry::strong_version_floor)
+            .unwrap_or_default()
     }
 
     /// True if the writes of some bucket get timestamps from the hybrid clock.
     #[must_use]
-    pub const fn needs_timestamps(&self) -> bool {
+    pub const fn needs_hybrid_clock(&self) -> bool {
         self.needs_timestamps
     }
 
     /// Returns the distinct placements (replication factors) of all buckets, in ascending order.
     #[must_use]
-    pub fn placements(&self) -> Vec<Placement> {
+    pub fn distinct_placements(&self) -> Vec<Placement> {
         self.placements.iter().copied().collect()
     }
 
@@ -499,7 +510,7 @@ impl Catalogue {
             ));
         }
         self.check_bucket_limit()?;
-        let mut info = default_info(name);
+        let mut info = default_bucket_info(name);
         let n = options.n.unwrap_or_else(|| info.n.min(replicas_limit));
         set_replica_count(&mut info, n);
         info.mode = options.mode.unwrap_or(info.mode);
@@ -508,14 +519,18 @@ impl Catalogue {
         }
         info.sorted = options.sorted.unwrap_or(false);
         check_options(&info, options)?;
-        info.sloppy = mode::of(&info).has_tunable_quorums();
+        info.sloppy = mode::bucket_rules(&info).has_tunable_quorums();
         apply_options(&mut info, options);
         check_settings(&info, replicas_limit)?;
-        let sorted = if info.sorted { BucketId::SORTED } else { 0 };
+        let sorted = if info.sorted {
+            BucketId::SORTED_BUCKET_FLAG
+        } else {
+            0
+        };
         let mut entry = CatalogueEntry::new(self.new_id(author) | sorted, info);
-        let is_successor =
-            mode::of(&entry.info).has_version_numbers && self.history.may_have_used_name(name);
-        let ceiling = is_successor.then(|| self.history.ceiling());
+        let is_successor = mode::bucket_rules(&entry.info).has_version_numbers
+            && self.history.bucket_name_may_be_reused(name);
+        let ceiling = is_successor.then(|| self.history.version_upper_bound());
         entry.raise_version_floor(&mut self.history, options.version_floor.max(ceiling));
         let info = BucketInfo::clone(&entry.info);
         self.entries.insert(name.to_owned(), entry);
@@ -541,12 +556,12 @@ impl Catalogue {
         let default = self.find(DEFAULT_BUCKET)?.info;
         let name = match (&options.placement, options.n) {
             (Some(_), Some(_)) => {
-                return Err(invalid(
+                return Err(invalid_argument_error(
                     "specify either n or a placement for a bucket, not both",
                 ));
             }
             (None, Some(_)) if ring.has_several_sites() => {
-                return Err(invalid(
+                return Err(invalid_argument_error(
                     "the ring has several sites, so a bucket needs a placement, not an n",
                 ));
             }
@@ -555,8 +570,8 @@ impl Catalogue {
             (None, Some(_)) => None,
         };
         let find = |name: &String| {
-            ring.placement(name).ok_or_else(|| {
-                invalid(format!(
+            ring.placement_by_name(name).ok_or_else(|| {
+                invalid_argument_error(format!(
                     "there is no placement {:?}; define it with `quorate ring stage placement`",
                     truncate_name(name)
                 ))
@@ -567,8 +582,8 @@ impl Catalogue {
 
     /// Allocates a unique id for a bucket or an index.
     fn new_id(&mut self, author: NodeId) -> u64 {
-        let creator = author.get() % CREATORS_MAX;
-        let first = self.incarnation();
+        let creator = author.get() % ID_CREATOR_NODES_MAX;
+        let first = self.random_cluster_id();
         let counter = self.id_counters.entry(creator).or_insert(first);
         *counter += 1;
         creator << ID_COUNTER_BITS | *counter
@@ -585,9 +600,9 @@ impl Catalogue {
         name: &str,
         index: &IndexInfo,
     ) -> Result<BucketInfo, ErrorBody> {
-        let bucket = self.find_served(name)?;
+        let bucket = self.find_active_generation(name)?;
         check_index(&bucket.info, index)?;
-        if let Ok(IndexInfo { name: taken, .. }) = bucket.index(&index.name) {
+        if let Ok(IndexInfo { name: taken, .. }) = bucket.find_index(&index.name) {
             let message = format!("bucket {name:?} already has an index {taken:?}");
             return Err(ErrorBody::new(ErrorCode::Conflict, message));
         }
@@ -607,8 +622,8 @@ impl Catalogue {
     ///
     /// If the bucket or the index does not exist.
     pub fn drop_index(&mut self, name: &str, index: &str) -> Result<BucketInfo, ErrorBody> {
-        let bucket = self.find_served(name)?;
-        let id = bucket.index(index)?.id;
+        let bucket = self.find_active_generation(name)?;
+        let id = bucket.find_index(index)?.id;
         let mut info = Arc::unwrap_or_clone(bucket.info);
         info.indexes.retain(|index| index.id != id);
         self.drop_hidden_index(name, index);
@@ -645,13 +660,13 @@ impl Catalogue {
     /// # Errors
     ///
     /// If the bucket does not exist, a setting is out of range, or it is fixed at creation.
-    pub fn set(
+    pub fn update_settings(
         &mut self,
         name: &str,
         options: &BucketOptions,
         replicas_limit: u8,
     ) -> Result<BucketInfo, ErrorBody> {
-        let mut info = Arc::unwrap_or_clone(self.find_served(name)?.info);
+        let mut info = Arc::unwrap_or_clone(self.find_active_generation(name)?.info);
         let is_elsewhere = |placement: &String| {
             info.named_placement()
                 .is_none_or(|rule| rule.name != *placement)
@@ -659,20 +674,22 @@ impl Catalogue {
         if options.n.is_some_and(|n| n != info.n)
             || options.placement.as_ref().is_some_and(is_elsewhere)
         {
-            return Err(invalid(format!(
+            return Err(invalid_argument_error(format!(
                 "changing a bucket's replication requires a staged ring change (`quorate ring \
                  stage bucket`); {name:?} has n={}",
                 info.n
             )));
         }
         if options.mode.is_some_and(|mode| mode != info.mode) {
-            return Err(invalid(format!(
+            return Err(invalid_argument_error(format!(
                 "the mode of a bucket is fixed at creation; {name:?} has mode={}",
                 info.mode
             )));
         }
         if options.sorted.is_some_and(|sorted| sorted != info.sorted) {
-            return Err(invalid("whether a bucket is sorted is fixed at creation"));
+            return Err(invalid_argument_error(
+                "whether a bucket is sorted is fixed at creation",
+            ));
         }
         check_options(&info, options)?;
         info.feed_starts += u32::from(info.feed_ms == 0 && options.feed_ms > Some(0));
@@ -691,12 +708,14 @@ impl Catalogue {
     ///
     /// If the bucket does not exist, or is the default bucket.
     pub fn drop_bucket(&mut self, name: &str) -> Result<BucketInfo, ErrorBody> {
-        let info = Arc::unwrap_or_clone(self.find_served(name)?.info);
+        let info = Arc::unwrap_or_clone(self.find_active_generation(name)?.info);
         if name == DEFAULT_BUCKET {
-            return Err(invalid("the bucket \"default\" cannot be dropped"));
+            return Err(invalid_argument_error(
+                "the bucket \"default\" cannot be dropped",
+            ));
         }
-        if mode::of(&info).has_version_numbers {
-            self.history.record_drop(name);
+        if mode::bucket_rules(&info).has_version_numbers {
+            self.history.record_bucket_drop(name);
         }
         self.entries.remove(name);
         self.rebuild_lookups();
@@ -733,19 +752,19 @@ impl Catalogue {
     /// # Errors
     ///
     /// If the bytes are corrupt, have too many entries, or use an unknown format.
-    pub fn from_bytes(bytes: &[u8]) -> Result<Self, BadCatalogue> {
-        let encoded = decode_body::<EncodedCatalogue>(bytes).map_err(|_| BadCatalogue)?;
-        let many =
-            encoded.entries.len() > BUCKETS_MAX || CREATORS_MAX < encoded.id_counters.len() as u64;
+    pub fn from_bytes(bytes: &[u8]) -> Result<Self, CatalogueDecodeError> {
+        let encoded = decode_body::<EncodedCatalogue>(bytes).map_err(|_| CatalogueDecodeError)?;
+        let many = encoded.entries.len() > BUCKETS_MAX
+            || ID_CREATOR_NODES_MAX < encoded.id_counters.len() as u64;
         if encoded.format != FORMAT_VERSION || many {
-            return Err(BadCatalogue);
+            return Err(CatalogueDecodeError);
         }
         for entry in &encoded.entries {
-            check_name(&entry.info.name).map_err(|_| BadCatalogue)?;
-            check_settings(&entry.info, u8::MAX).map_err(|_| BadCatalogue)?;
+            check_name(&entry.info.name).map_err(|_| CatalogueDecodeError)?;
+            check_settings(&entry.info, u8::MAX).map_err(|_| CatalogueDecodeError)?;
             let mut indexes = entry.info.indexes.iter();
-            if indexes.any(|index| index.pointer.len() > POINTER_BYTES_MAX) {
-                return Err(BadCatalogue);
+            if indexes.any(|index| index.pointer.len() > JSON_POINTER_BYTES_MAX) {
+                return Err(CatalogueDecodeError);
             }
         }
         Ok(Self {
@@ -757,7 +776,7 @@ impl Catalogue {
 }
 
 mod bulk_loads;
-mod history;
-mod settings;
+mod id_and_version_history;
 #[cfg(test)]
 pub(crate) mod tests;
+mod validation;

@@ -30,28 +30,28 @@ pub fn witness_of_earlier_cluster(
     // A sole member takes part in every change, so it cannot have missed that the caller has joined.
     let is_alone = config.voters.iter().all(|voter| voter.node == me.node);
     let is_another = config.voters.contains(&me) && ![me.uuid, NodeUuid::ANY].contains(&expected);
-    if config.retired_directories(None) != 0 || !(is_alone || is_another) {
+    if config.retired_data_dir_count(None) != 0 || !(is_alone || is_another) {
         return None;
     }
     if config.member(caller).is_none() {
         return Some(EarlierClusterWitness::Outsider);
     }
-    (config.directory(caller) == Some(NodeUuid::ANY))
+    (config.member_data_dir_id(caller) == Some(NodeUuid::ANY))
         .then_some(EarlierClusterWitness::InitialMember)
 }
 
 /// True if `newer` cannot descend from `ours`, because it never registered this node's data directory.
-pub(crate) fn is_of_second_cluster(
+pub(crate) fn is_second_cluster_config(
     ours: &ClusterConfig,
     newer: &ClusterConfig,
     me: NodeId,
 ) -> bool {
     let names_me = |config: &ClusterConfig| {
         config
-            .directory(me)
+            .member_data_dir_id(me)
             .is_some_and(|uuid| uuid != NodeUuid::ANY)
     };
-    names_me(ours) && !names_me(newer) && newer.retired_directories(None) == 0
+    names_me(ours) && !names_me(newer) && newer.retired_data_dir_count(None) == 0
 }
 
 #[cfg(test)]
@@ -60,13 +60,13 @@ mod tests {
         EarlierClusterWitness::{InitialMember, Outsider},
         *,
     };
-    use crate::node::fixture::{Fixture, node, shared};
+    use crate::node::fixture::{Fixture, node_id, shared_state};
 
     const LOST_DIRECTORY: NodeUuid = NodeUuid::new(99);
 
     fn voter(number: usize) -> Voter {
         Voter {
-            node: node(number),
+            node: node_id(number),
             uuid: NodeUuid::new(number as u128),
         }
     }
@@ -74,10 +74,10 @@ mod tests {
     /// Returns a new cluster's configuration, with the data directories of the `named` members registered.
     fn bootstrapped(initial_members: usize, named: &[usize]) -> ClusterConfig {
         let named: Vec<_> = named.iter().copied().map(voter).collect();
-        shared(initial_members)
+        shared_state(initial_members)
             .cluster
             .config
-            .with_directories(&named, String::new())
+            .with_data_dir_ids(&named, String::new())
     }
 
     #[test]
@@ -89,8 +89,8 @@ mod tests {
             bootstrapped(3, &[1, 2, 3]),
         );
         let rebuilt = two
-            .with_suspended(&[node(1)], String::new())
-            .with_directories(&[voter(1)], String::new());
+            .with_suspended_members(&[node_id(1)], String::new())
+            .with_data_dir_ids(&[voter(1)], String::new());
         for (case, config, caller, expected, witness) in [
             ("replaced", &one, 2, LOST_DIRECTORY, Some(Outsider)),
             ("rolled back", &one, 2, own, Some(Outsider)),
@@ -102,7 +102,7 @@ mod tests {
             ("called by a second cluster", &all, 2, LOST_DIRECTORY, None),
             ("caller missed a rebuild", &rebuilt, 3, LOST_DIRECTORY, None),
         ] {
-            let found = witness_of_earlier_cluster(config, voter(1), node(caller), expected);
+            let found = witness_of_earlier_cluster(config, voter(1), node_id(caller), expected);
             assert_eq!(found, witness, "{case}");
         }
     }
@@ -113,9 +113,9 @@ mod tests {
         fixture.register_directories();
         let before = fixture.config();
         let second = (0..9).fold(bootstrapped(3, &[2, 3]), |config, _| {
-            config.with_access(Vec::new())
+            config.with_access_rules(Vec::new())
         });
-        fixture.adopt(&second);
+        fixture.adopt_config(&second);
         assert_eq!(fixture.config(), before);
     }
 }

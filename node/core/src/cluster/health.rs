@@ -8,7 +8,7 @@ use std::time::Duration;
 use quorate_ring::NodeId;
 use quorate_wire::{ConditionKind, NodeCondition};
 
-use super::{Cluster, admission::APPLICANT_TIMEOUT, is_ring_member};
+use super::{Cluster, is_ring_member, node_admission::JOINING_NODE_DOWN_AFTER};
 
 /// How long the status shows a member's report that its store cannot be opened, unless it is repeated.
 const UNOPENABLE_REPORT_TTL: Duration = Duration::from_secs(15);
@@ -16,7 +16,7 @@ const MESSAGE_CHARS_MAX: usize = 2_000;
 
 impl Cluster {
     /// Records that a member's store cannot be opened. Such a member cannot respond to status requests.
-    pub(crate) fn record_unopenable(&mut self, node: NodeId, message: &str) {
+    pub(crate) fn record_unopenable_store(&mut self, node: NodeId, message: &str) {
         let printable = message.chars().filter(|char| !char.is_control());
         let reports = &mut self.health.unopenable_stores;
         reports.insert(
@@ -27,7 +27,7 @@ impl Cluster {
     }
 
     /// Returns the condition of a member that has recently reported that its store cannot be opened.
-    pub(crate) fn unopenable_condition(&self, node: NodeId) -> Option<NodeCondition> {
+    pub(crate) fn unopenable_store_condition(&self, node: NodeId) -> Option<NodeCondition> {
         let (at, message) = self.health.unopenable_stores.get(&node)?;
         (self.now.mono.since(*at) < UNOPENABLE_REPORT_TTL)
             .then(|| NodeCondition::critical(ConditionKind::StoreUnopenable, message.clone()))
@@ -47,7 +47,7 @@ impl Cluster {
             return None;
         }
         let own = self.addresses.own_member().filter(|own| own.id == node);
-        let name = own.map_or_else(|| self.name(node), |own| own.name.clone());
+        let name = own.map_or_else(|| self.node_name(node), |own| own.name.clone());
         Some(if !is_unadmitted {
             let message = format!(
                 "{name} is running, but no longer in the ring: stop it once quorate ring wait has \
@@ -78,7 +78,7 @@ impl Cluster {
     }
 
     /// Returns a node's most severe health condition that can stall a ring change.
-    pub(crate) fn blocking_condition(&self, node: NodeId) -> Option<ConditionKind> {
+    pub(crate) fn ring_change_blocker(&self, node: NodeId) -> Option<ConditionKind> {
         if node != self.me {
             return self
                 .health
@@ -94,7 +94,7 @@ impl Cluster {
     }
 
     /// Records the condition that blocks ring changes on a peer, from its progress report.
-    pub(crate) fn set_blocking_condition(&mut self, node: NodeId, blocker: Option<ConditionKind>) {
+    pub(crate) fn set_ring_change_blocker(&mut self, node: NodeId, blocker: Option<ConditionKind>) {
         match blocker.filter(|_| self.is_known_node(node)) {
             Some(kind) => self.health.peer_blockers.insert(node, kind),
             None => self.health.peer_blockers.remove(&node),
@@ -103,9 +103,9 @@ impl Cluster {
 
     /// Lists nodes for an error message, as in "n2, n3 (the disk hangs)".
     pub(crate) fn names_with_conditions(&self, nodes: impl IntoIterator<Item = NodeId>) -> String {
-        let describe = |node| match self.blocking_condition(node) {
-            Some(kind) => format!("{} ({})", self.name(node), kind.summary()),
-            None => self.name(node),
+        let describe = |node| match self.ring_change_blocker(node) {
+            Some(kind) => format!("{} ({})", self.node_name(node), kind.summary()),
+            None => self.node_name(node),
         };
         let mut names: Vec<_> = nodes.into_iter().map(describe).collect();
         names.sort_unstable();
@@ -123,7 +123,8 @@ impl Cluster {
     /// Returns the names of the members removed as dead that sent a join request within the last minute.
     pub(crate) fn removed_but_running(&self) -> Vec<String> {
         let last_seen = self.health.removed_last_seen.iter();
-        let recent = last_seen.filter(|(_, at)| self.now.mono.since(**at) < APPLICANT_TIMEOUT);
-        self.names(recent.map(|(node, _)| *node))
+        let recent =
+            last_seen.filter(|(_, at)| self.now.mono.since(**at) < JOINING_NODE_DOWN_AFTER);
+        self.node_names(recent.map(|(node, _)| *node))
     }
 }

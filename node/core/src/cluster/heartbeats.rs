@@ -27,7 +27,7 @@ use quorate_gossip::{Gossip, Instant, MemberState};
 use quorate_ring::NodeId;
 
 use crate::{
-    effect::{event::Event, notice::InternalEvent, outbox::Outbox},
+    effect::{internal_message::InternalEvent, observability_event::Event, outbox::Outbox},
     message::{ClientAddresses, ClientProtocol, Message, RpcId, TrafficClass},
 };
 
@@ -43,13 +43,13 @@ const CLOCK_SAMPLE_AGE_MAX_MS: u64 = 1_000;
 /// A peer's clock has jumped if its offset changes by more than this, which network delay cannot explain.
 const CLOCK_JUMP_MS: u64 = 2 * CLOCK_SAMPLE_AGE_MAX_MS;
 /// A peer gets heartbeats for this many intervals after the last request that has used it.
-const ROUNDS_AFTER_USE: u8 = 5;
+const ROUNDS_AFTER_LAST_REQUEST: u8 = 5;
 /// In a large cluster, a peer gets heartbeats for this many intervals after it becomes unreachable.
 const ROUNDS_WHILE_UNREACHABLE: u8 = 60;
 /// One extra peer gets a heartbeat every this many intervals, to keep all clock samples fresh.
-const ROUNDS_PER_CLOCK_READ: u64 = 5;
+const ROUNDS_PER_CLOCK_SAMPLE: u64 = 5;
 /// The number of unreachable gossip neighbours that suggests a network partition rather than a dead node.
-const PARTITION_NEIGHBOURS: usize = 2;
+const LOST_NEIGHBOURS_FOR_PARTITION: usize = 2;
 
 #[derive(Clone, Copy, Debug, Default)]
 struct PeerHeartbeats {
@@ -88,7 +88,7 @@ impl PeerHeartbeats {
         gossip: &Gossip,
         is_large: bool,
     ) -> bool {
-        let is_down = gossip.state(node) == Some(MemberState::Down);
+        let is_down = gossip.member_state(node) == Some(MemberState::Down);
         let is_up_but_unreachable = !is_down && self.missed > MISSED_MAX;
         let is_watched = self.rounds_left > 0
             || gossip.is_neighbour(node)
@@ -109,14 +109,14 @@ impl PeerHeartbeats {
     fn mark_reachable(&mut self, out: &mut Outbox, node: NodeId) {
         if self.is_unreachable() {
             out.event(Event::PeerReachable { node });
-            out.emit(InternalEvent::PeerReachable(node));
+            out.emit_internal(InternalEvent::PeerReachable(node));
         }
         self.missed = 0;
         self.is_presumed_down = false;
     }
 
     /// Counts a sent heartbeat as missed until the peer responds.
-    fn count_heartbeat(&mut self, out: &mut Outbox, node: NodeId) {
+    fn count_sent_heartbeat(&mut self, out: &mut Outbox, node: NodeId) {
         if std::mem::take(&mut self.is_presumed_down) {
             // From now on, only a response makes the peer reachable again; gossip does not.
             self.missed = MISSED_MAX;
@@ -204,12 +204,12 @@ impl Heartbeats {
     /// the local monotonic clock, so old ones would all share its drift and outvote the fresh ones.
     fn schedule_clock_sample(&mut self, gossip: &Gossip) {
         self.rounds = self.rounds.wrapping_add(1);
-        let turn = (self.rounds / ROUNDS_PER_CLOCK_READ).checked_rem(self.peers.len() as u64);
-        if self.rounds.is_multiple_of(ROUNDS_PER_CLOCK_READ)
+        let turn = (self.rounds / ROUNDS_PER_CLOCK_SAMPLE).checked_rem(self.peers.len() as u64);
+        if self.rounds.is_multiple_of(ROUNDS_PER_CLOCK_SAMPLE)
             && let Some(turn) = turn.and_then(|turn| usize::try_from(turn).ok())
             && let Some((node, peer)) = self.peers.iter_mut().nth(turn)
         {
-            peer.is_due |= gossip.state(*node) != Some(MemberState::Down);
+            peer.is_due |= gossip.member_state(*node) != Some(MemberState::Down);
         }
     }
 
@@ -226,7 +226,7 @@ impl Heartbeats {
     }
 
     /// Returns the response to heartbeat `id`.
-    pub(crate) fn response(&self, id: RpcId, wall_ms: u64) -> Message {
+    pub(crate) fn build_response(&self, id: RpcId, wall_ms: u64) -> Message {
         let addresses = self.own_addresses.clone();
         Message::HeartbeatResponse {
             id,
@@ -262,7 +262,7 @@ impl Heartbeats {
             let is_due = is_round && std::mem::take(&mut peer.is_due);
             if is_watched || peer.is_response_pending() {
                 let was_reachable = !peer.is_unreachable();
-                peer.count_heartbeat(out, node);
+                peer.count_sent_heartbeat(out, node);
                 let is_lost = was_reachable && peer.is_unreachable();
                 has_lost_neighbour |= is_lost && gossip.is_neighbour(node);
                 if is_lost && is_large {
@@ -303,7 +303,7 @@ impl Heartbeats {
             .count();
         if is_large {
             self.is_isolated |= lost == neighbours.count();
-        } else if lost >= PARTITION_NEIGHBOURS {
+        } else if lost >= LOST_NEIGHBOURS_FOR_PARTITION {
             self.schedule_all_peers();
         }
     }
@@ -324,9 +324,9 @@ impl Heartbeats {
         self.peers = peers.iter().map(known).collect();
         self.addresses
             .retain(|node, _| self.peers.contains_key(node));
-        for node in out.take_peers_in_use() {
+        for node in out.take_recently_used_peers() {
             if let Some(peer) = self.peers.get_mut(&node) {
-                peer.rounds_left = peer.rounds_left.max(ROUNDS_AFTER_USE);
+                peer.rounds_left = peer.rounds_left.max(ROUNDS_AFTER_LAST_REQUEST);
             }
         }
     }
@@ -351,7 +351,7 @@ impl Heartbeats {
         }
         // If one clock has jumped, resample all: the cluster time changes only when a majority does.
         if let Message::HeartbeatResponse { id, wall_ms, .. } = message
-            && self.is_fresh(*id, now)
+            && self.was_sent_recently(*id, now)
             && let Some(peer) = self.peers.get_mut(&from)
             && peer.record_clock(*id, *wall_ms)
         {
@@ -377,9 +377,10 @@ impl Heartbeats {
             | Message::Forwarded { .. } => true,
             // A restarted peer counts as reachable again, because it may report that it is ready before it
             // has responded to a heartbeat.
-            Message::Announce {
-                announcement: who, ..
-            } => peer.boot_count.replace(who.boot) != Some(who.boot) && peer.is_unreachable(),
+            Message::Announce { announcement, .. } => {
+                peer.boot_count.replace(announcement.boot) != Some(announcement.boot)
+                    && peer.is_unreachable()
+            }
             _ => false,
         };
         if is_reachable {
@@ -409,7 +410,7 @@ impl Heartbeats {
     }
 
     /// True if this process has sent the heartbeat with this id within the last `CLOCK_SAMPLE_AGE_MAX_MS`.
-    pub(crate) const fn is_fresh(&self, id: RpcId, now: Instant) -> bool {
+    pub(crate) const fn was_sent_recently(&self, id: RpcId, now: Instant) -> bool {
         self.heartbeat_id_at(now).0.wrapping_sub(id.0) <= CLOCK_SAMPLE_AGE_MAX_MS
     }
 
@@ -429,7 +430,7 @@ mod tests {
     use quorate_ring::NodeUuid;
 
     use super::*;
-    use crate::node::fixture::{node, sent_messages};
+    use crate::node::fixture::{node_id, sent_messages};
 
     fn heartbeat_id(message: &Message) -> RpcId {
         let Message::Heartbeat { id, .. } = message else {
@@ -448,7 +449,7 @@ mod tests {
         fn new() -> Self {
             Self {
                 heartbeats: Heartbeats::new(7 << 40, Instant::START),
-                out: Outbox::new(node(1), 1),
+                out: Outbox::new(node_id(1), 1),
                 now: Instant::START,
             }
         }
@@ -457,9 +458,16 @@ mod tests {
         fn run_timeout(&mut self, late_ms: u64) -> Option<RpcId> {
             self.now = self.heartbeats.next_timeout() + Duration::from_millis(late_ms);
             let process_id = (NodeUuid::ANY, 1);
-            let gossip = Gossip::new(Config::lan(), node(1), process_id, [node(2)], 1, self.now);
+            let gossip = Gossip::new(
+                Config::for_lan(),
+                node_id(1),
+                process_id,
+                [node_id(2)],
+                1,
+                self.now,
+            );
             self.heartbeats
-                .on_timeout(&mut self.out, self.now, &[node(2)], &gossip, false);
+                .on_timeout(&mut self.out, self.now, &[node_id(2)], &gossip, false);
             sent_messages(&mut self.out)
                 .pop()
                 .map(|(_, message)| heartbeat_id(&message))
@@ -467,11 +475,11 @@ mod tests {
 
         fn receive(&mut self, message: &Message) {
             self.heartbeats
-                .on_message(&mut self.out, self.now, node(2), message);
+                .on_message(&mut self.out, self.now, node_id(2), message);
         }
 
         fn reaches(&self) -> bool {
-            self.heartbeats.reaches(node(2))
+            self.heartbeats.reaches(node_id(2))
         }
     }
 
@@ -509,11 +517,11 @@ mod tests {
         let id = test.run_timeout(0).unwrap();
         for address in [Some("b:6379"), None, Some("b:6380")] {
             peer.advertise_address(test.now, ClientProtocol::Redis, address.map(str::to_owned));
-            test.receive(&peer.response(id, 1));
-            assert_eq!(test.heartbeats.redis_address_of(node(2)), address);
+            test.receive(&peer.build_response(id, 1));
+            assert_eq!(test.heartbeats.redis_address_of(node_id(2)), address);
         }
-        test.heartbeats.mark_unreachable(node(2));
-        assert_eq!(test.heartbeats.redis_address_of(node(2)), None);
+        test.heartbeats.mark_unreachable(node_id(2));
+        assert_eq!(test.heartbeats.redis_address_of(node_id(2)), None);
     }
 
     #[test]
@@ -538,25 +546,25 @@ mod tests {
         let before = test.run_timeout(0).unwrap();
         let after = test.run_timeout(60_000).unwrap();
         assert!(test.reaches());
-        assert!(!test.heartbeats.is_fresh(before, test.now));
-        assert!(test.heartbeats.is_fresh(after, test.now));
+        assert!(!test.heartbeats.was_sent_recently(before, test.now));
+        assert!(test.heartbeats.was_sent_recently(after, test.now));
     }
 
     #[test]
     fn large_cluster_samples_every_peer_clock_repeatedly() {
-        let peers: Vec<NodeId> = (2..40).map(node).collect();
+        let peers: Vec<NodeId> = (2..40).map(node_id).collect();
         let mut test = Harness::new();
         let process_id = (NodeUuid::ANY, 1);
         let gossip = Gossip::new(
-            Config::lan(),
-            node(1),
+            Config::for_lan(),
+            node_id(1),
             process_id,
             peers.clone(),
             1,
             test.now,
         );
         let mut sent_counts = LiteMap::<NodeId, usize>::new();
-        let end = test.now + Duration::from_secs(2 * ROUNDS_PER_CLOCK_READ * peers.len() as u64);
+        let end = test.now + Duration::from_secs(2 * ROUNDS_PER_CLOCK_SAMPLE * peers.len() as u64);
         while test.heartbeats.next_timeout() < end {
             let now = test.heartbeats.next_timeout();
             test.heartbeats
@@ -578,6 +586,6 @@ mod tests {
     fn heartbeat_response_for_another_process_is_stale() {
         let id = Harness::new().run_timeout(0).unwrap();
         let other = Heartbeats::new(9 << 40, Instant::START);
-        assert!(!other.is_fresh(id, Instant::START));
+        assert!(!other.was_sent_recently(id, Instant::START));
     }
 }

@@ -27,14 +27,14 @@ use quorate_ring::NodeId;
 use quorate_wire::{ErrorBody, Limit};
 
 use crate::{
-    effect::api::Moment,
+    effect::node_io::ClockReading,
     model::versions::HlcTimestamp,
-    storage::{IoId, Table, Unreadable, Write, metadata},
+    storage::{IoId, Table, Unreadable, Write, metadata_framing},
 };
 
 /// The key in [`Table::Meta`] that stores an upper bound on all last-write-wins timestamps that
 /// this node has issued.
-pub(crate) const META_BOUND_KEY: &[u8] = b"stamps";
+pub(crate) const META_TIMESTAMP_BOUND_KEY: &[u8] = b"stamps";
 
 /// The cluster's time counts as known once a majority of the clocks agrees to within this many milliseconds.
 const UNCERTAINTY_MAX_MS: u64 = 1_000;
@@ -42,13 +42,13 @@ const UNCERTAINTY_MAX_MS: u64 = 1_000;
 const SKEW_MAX_MS: u64 = 10_000;
 /// If a peer's clock seems to have gone back by less than this, assume that the network has delayed
 /// the peer's message.
-const DELAY_MAX_MS: i64 = 500;
+const NETWORK_DELAY_MAX_MS: i64 = 500;
 /// A last-write-wins timestamp further ahead of the cluster's time than this comes from a wrong
-/// clock. The limit allows for skew between correct clocks, and for `BOUND_AHEAD_MS`.
+/// clock. The limit allows for skew between correct clocks, and for `TIMESTAMP_BOUND_LEAD_MS`.
 const TIMESTAMP_AHEAD_MAX_MS: u64 = 20_000;
 /// The stored upper bound on this node's timestamps is set this many milliseconds ahead of the
 /// cluster's time.
-const BOUND_AHEAD_MS: u64 = 5_000;
+const TIMESTAMP_BOUND_LEAD_MS: u64 = 5_000;
 /// The stored upper bound on timestamps is raised once the cluster's time is within this many milliseconds.
 const BOUND_RENEWAL_MARGIN_MS: u64 = 3_000;
 /// If this node's timestamps are already ahead of the cluster's time, their stored upper bound is
@@ -63,12 +63,12 @@ enum TimestampBound {
     /// The upper bound on timestamps is on disk: this node may issue timestamps below `ms`.
     Known {
         ms: u64,
-        writing: Option<BoundWrite>,
+        writing: Option<PendingTimestampBoundWrite>,
     },
 }
 
 #[derive(Debug)]
-struct BoundWrite {
+struct PendingTimestampBoundWrite {
     io_id: IoId,
     ms: u64,
 }
@@ -90,7 +90,7 @@ pub(crate) fn unknown_time_error() -> ErrorBody {
     clippy::wildcard_enum_match_arm,
     reason = "the other limits are not about time"
 )]
-pub(crate) const fn explain_clock_limit(limit: Limit) -> Option<&'static str> {
+pub(crate) const fn explain_clock_rejection(limit: Limit) -> Option<&'static str> {
     match limit {
         Limit::ClocksCompared => Some(UNKNOWN_TIME_REASON),
         Limit::ClockSkew => Some(
@@ -128,17 +128,17 @@ pub(crate) struct HybridClock {
 }
 
 /// The node's monotonic time in milliseconds.
-fn mono_ms(now: Moment) -> i64 {
+fn mono_ms(now: ClockReading) -> i64 {
     i64::try_from(now.mono.as_nanos() / 1_000_000).unwrap_or(i64::MAX)
 }
 
-fn offset_from_monotonic(wall_ms: u64, now: Moment) -> i64 {
+fn offset_from_monotonic(wall_ms: u64, now: ClockReading) -> i64 {
     i64::try_from(wall_ms)
         .unwrap_or(i64::MAX)
         .saturating_sub(mono_ms(now))
 }
 
-fn wall_ms(offset: i64, now: Moment) -> u64 {
+fn wall_ms(offset: i64, now: ClockReading) -> u64 {
     u64::try_from(offset.saturating_add(mono_ms(now))).unwrap_or(0)
 }
 
@@ -151,7 +151,7 @@ fn replace_sorted(offsets: &mut Vec<i64>, old: Option<i64>, new: i64) {
 }
 
 /// Returns the offset of rank `position` (from 0) among the peers' sorted `offsets` and this node's own.
-fn nth_clock_offset(offsets: &[i64], position: usize, now: Moment) -> i64 {
+fn nth_clock_offset(offsets: &[i64], position: usize, now: ClockReading) -> i64 {
     let own = offset_from_monotonic(now.wall_ms, now);
     match position.cmp(&offsets.partition_point(|offset| *offset < own)) {
         Ordering::Less => offsets[position],
@@ -162,7 +162,7 @@ fn nth_clock_offset(offsets: &[i64], position: usize, now: Moment) -> i64 {
 
 /// Returns the median of this node's clock offset and the peers' sorted `offsets`, if a majority agrees. The
 /// `unreported` clocks count as disagreeing.
-fn agreed_offset(offsets: &[i64], unreported: usize, now: Moment) -> Option<i64> {
+fn agreed_offset(offsets: &[i64], unreported: usize, now: ClockReading) -> Option<i64> {
     let known = offsets.len() + 1;
     let majority = usize::midpoint(known, unreported) + 1;
     let earliest = nth_clock_offset(offsets, known.checked_sub(majority)?, now);
@@ -182,7 +182,7 @@ impl HybridClock {
             site_offsets: Vec::new(),
             unreported: 0,
             confirmed_offset: None,
-            last_timestamp: HlcTimestamp::at_ms(0),
+            last_timestamp: HlcTimestamp::from_unix_ms(0),
             bound: TimestampBound::Unread(None),
         }
     }
@@ -192,10 +192,10 @@ impl HybridClock {
     /// Network delay can make a clock seem behind, but never ahead, so the highest of similar samples is the
     /// best. A lower sample reduces the estimate by at most 1 ms per second since the previous sample, which
     /// covers any real clock drift.
-    pub(crate) fn record_peer_clock(&mut self, peer: NodeId, wall_ms: u64, now: Moment) {
+    pub(crate) fn record_peer_clock(&mut self, peer: NodeId, wall_ms: u64, now: ClockReading) {
         let read = offset_from_monotonic(wall_ms, now);
         let old = self.peer_offsets.get(&peer).copied();
-        let is_delayed = |known: &i64| read < *known && *known - read < DELAY_MAX_MS;
+        let is_delayed = |known: &i64| read < *known && *known - read < NETWORK_DELAY_MAX_MS;
         let since = self.sampled_at.insert(peer, mono_ms(now)).unwrap_or(0);
         let drift = ((mono_ms(now) - since) / 1_000).max(1);
         let new = old
@@ -240,7 +240,7 @@ impl HybridClock {
     }
 
     /// Forgets the clocks of nodes that are no longer peers.
-    pub(crate) fn retain(&mut self, is_peer: impl Fn(NodeId) -> bool) {
+    pub(crate) fn retain_peer_clocks(&mut self, is_peer: impl Fn(NodeId) -> bool) {
         self.peer_offsets.retain(|peer, _| is_peer(*peer));
         if self.peer_offsets.len() < self.offsets.len() {
             self.sampled_at.retain(|peer, _| is_peer(*peer));
@@ -248,7 +248,7 @@ impl HybridClock {
         }
     }
 
-    fn median(&self, now: Moment) -> i64 {
+    fn median_clock_offset(&self, now: ClockReading) -> i64 {
         nth_clock_offset(&self.offsets, self.offsets.len() / 2, now)
     }
 
@@ -261,7 +261,7 @@ impl HybridClock {
 
     /// Returns the median wall clock as an offset from the monotonic clock, if a majority of all clocks, or
     /// else of this site's, confirms it now.
-    fn majority_offset(&self, now: Moment) -> Option<i64> {
+    fn majority_offset(&self, now: ClockReading) -> Option<i64> {
         let in_site = || {
             let unreported = self.site_members.len() - self.site_offsets.len();
             agreed_offset(&self.site_offsets, unreported, now)
@@ -272,46 +272,49 @@ impl HybridClock {
 
     /// Returns the cluster's time in unix milliseconds. None if no majority has confirmed it since
     /// the start.
-    pub(crate) fn confirmed_ms(&self, now: Moment) -> Option<u64> {
+    pub(crate) fn majority_confirmed_time_ms(&self, now: ClockReading) -> Option<u64> {
         let offset = self.majority_offset(now).or(self.confirmed_offset)?;
         Some(wall_ms(offset, now))
     }
 
     /// True if a majority of the clocks currently agrees. Otherwise each node extrapolates its last confirmed
     /// time, and the nodes' times may be far apart.
-    pub(crate) fn is_agreed(&self, now: Moment) -> bool {
+    pub(crate) fn majority_agrees_on_time(&self, now: ClockReading) -> bool {
         self.majority_offset(now).is_some()
     }
 
     /// True if the known clocks also agree across sites. If only a majority of the local site agrees, other
     /// sites may use a different time.
-    pub(crate) fn is_agreed_by_all_sites(&self, now: Moment) -> bool {
-        self.is_agreed(now) && agreed_offset(&self.offsets, 0, now).is_some()
+    pub(crate) fn is_agreed_by_all_sites(&self, now: ClockReading) -> bool {
+        self.majority_agrees_on_time(now) && agreed_offset(&self.offsets, 0, now).is_some()
     }
 
     /// Returns the cluster's time in unix milliseconds, as confirmed by a majority of the clocks.
     /// Without such a confirmation, returns the median of the known clocks.
-    pub(crate) fn estimated_time_ms(&self, now: Moment) -> u64 {
-        let median = || wall_ms(self.median(now), now);
-        self.confirmed_ms(now).unwrap_or_else(median)
+    pub(crate) fn estimated_time_ms(&self, now: ClockReading) -> u64 {
+        let median = || wall_ms(self.median_clock_offset(now), now);
+        self.majority_confirmed_time_ms(now).unwrap_or_else(median)
     }
 
     /// Returns a unix time in milliseconds that has passed on every node. None until a majority of
     /// the clocks has agreed on the time.
-    pub(crate) fn certainly_past_ms(&self, now: Moment) -> Option<u64> {
-        Some(self.confirmed_ms(now)?.saturating_sub(SKEW_MAX_MS))
+    pub(crate) fn certainly_past_ms(&self, now: ClockReading) -> Option<u64> {
+        Some(
+            self.majority_confirmed_time_ms(now)?
+                .saturating_sub(SKEW_MAX_MS),
+        )
     }
 
     /// True if the timestamp is so far ahead of the cluster's time that it must come from a wrong clock.
-    fn is_too_far_ahead(&self, timestamp: HlcTimestamp, now: Moment) -> bool {
+    fn is_too_far_ahead(&self, timestamp: HlcTimestamp, now: ClockReading) -> bool {
         self.estimated_time_ms(now)
             .saturating_add(TIMESTAMP_AHEAD_MAX_MS)
-            < timestamp.ms()
+            < timestamp.unix_ms()
     }
 
     /// Advances the clock past the timestamp of a merged record. Returns false, and stays as it is,
     /// if the timestamp is too far ahead of the time.
-    pub(crate) fn observe(&mut self, timestamp: HlcTimestamp, now: Moment) -> bool {
+    pub(crate) fn observe(&mut self, timestamp: HlcTimestamp, now: ClockReading) -> bool {
         let follows = !self.is_too_far_ahead(timestamp, now);
         if follows {
             self.last_timestamp = self.last_timestamp.max(timestamp);
@@ -322,25 +325,27 @@ impl HybridClock {
     /// Moves this clock back if it ran ahead while most of the cluster's clocks were wrong, and
     /// they now agree on an earlier time. Returns by how many milliseconds its timestamps were
     /// ahead. None if there is nothing to correct, or if the clocks do not agree yet.
-    pub(crate) fn rewind_if_ahead(&mut self, now: Moment) -> Option<u64> {
+    pub(crate) fn rewind_if_ahead(&mut self, now: ClockReading) -> Option<u64> {
         let bound_ms = match self.bound {
             TimestampBound::Unread(_) => 0,
             TimestampBound::Known { ms, .. } => ms,
         };
         let latest_ms = self
             .last_timestamp
-            .ms()
-            .max(bound_ms.saturating_sub(BOUND_AHEAD_MS));
-        if !self.is_too_far_ahead(HlcTimestamp::at_ms(latest_ms), now) || !self.is_agreed(now) {
+            .unix_ms()
+            .max(bound_ms.saturating_sub(TIMESTAMP_BOUND_LEAD_MS));
+        if !self.is_too_far_ahead(HlcTimestamp::from_unix_ms(latest_ms), now)
+            || !self.majority_agrees_on_time(now)
+        {
             return None;
         }
         let time_ms = self.estimated_time_ms(now);
         // Stay above all timestamps that correct clocks may have issued.
-        self.last_timestamp = HlcTimestamp::at_ms(time_ms.saturating_add(SKEW_MAX_MS));
+        self.last_timestamp = HlcTimestamp::from_unix_ms(time_ms.saturating_add(SKEW_MAX_MS));
         if let TimestampBound::Known { ms, .. } = &mut self.bound {
             let least = self
                 .last_timestamp
-                .ms()
+                .unix_ms()
                 .saturating_add(BOUND_AHEAD_OF_TIMESTAMPS_MS);
             *ms = least.min(*ms);
         }
@@ -348,16 +353,18 @@ impl HybridClock {
     }
 
     /// Returns the timestamp for a new write, above all earlier ones. `Err` says why none can be issued now.
-    pub(crate) fn next_timestamp(&mut self, now: Moment) -> Result<HlcTimestamp, Limit> {
-        let time_ms = self.confirmed_ms(now).ok_or(Limit::ClocksCompared)?;
-        let timestamp = HlcTimestamp::at_ms(time_ms).max(self.last_timestamp.next());
+    pub(crate) fn next_timestamp(&mut self, now: ClockReading) -> Result<HlcTimestamp, Limit> {
+        let time_ms = self
+            .majority_confirmed_time_ms(now)
+            .ok_or(Limit::ClocksCompared)?;
+        let timestamp = HlcTimestamp::from_unix_ms(time_ms).max(self.last_timestamp.next());
         if self.is_too_far_ahead(timestamp, now) {
             return Err(Limit::ClockSkew);
         }
         let TimestampBound::Known { ms, .. } = self.bound else {
             return Err(Limit::StampLease);
         };
-        if ms <= timestamp.ms() {
+        if ms <= timestamp.unix_ms() {
             return Err(Limit::StampLease);
         }
         self.last_timestamp = timestamp;
@@ -365,13 +372,13 @@ impl HybridClock {
     }
 
     /// True if this node has not yet asked the store for the saved upper bound on its timestamps.
-    /// [`begin_bound_read`](Self::begin_bound_read) records that request.
-    pub(crate) const fn needs_stored_bound(&self) -> bool {
+    /// [`begin_timestamp_bound_read`](Self::begin_timestamp_bound_read) records that request.
+    pub(crate) const fn must_read_timestamp_bound(&self) -> bool {
         matches!(self.bound, TimestampBound::Unread(None))
     }
 
     /// True while the store reads or raises the upper bound on timestamps.
-    pub(crate) const fn is_renewing_bound(&self) -> bool {
+    pub(crate) const fn is_renewing_timestamp_bound(&self) -> bool {
         match &self.bound {
             TimestampBound::Unread(reading) => reading.is_some(),
             TimestampBound::Known { writing, .. } => writing.is_some(),
@@ -379,17 +386,17 @@ impl HybridClock {
     }
 
     /// Records the id of the store command that reads the saved upper bound on timestamps.
-    pub(crate) fn begin_bound_read(&mut self, io_id: IoId) {
+    pub(crate) fn begin_timestamp_bound_read(&mut self, io_id: IoId) {
         self.bound = TimestampBound::Unread(Some(io_id));
     }
 
     /// Takes the bound on timestamps that the store has read. False if `io_id` belongs to another
-    /// store command. An unreadable bound is assumed to be `BOUND_AHEAD_MS` ahead of the time.
-    pub(crate) fn on_bound_read(
+    /// store command. An unreadable bound is assumed to be `TIMESTAMP_BOUND_LEAD_MS` ahead of the time.
+    pub(crate) fn on_timestamp_bound_read(
         &mut self,
         io_id: IoId,
         value: &Result<Option<Bytes>, Unreadable>,
-        now: Moment,
+        now: ClockReading,
     ) -> bool {
         if !matches!(self.bound, TimestampBound::Unread(Some(reading)) if reading == io_id) {
             return false;
@@ -397,18 +404,22 @@ impl HybridClock {
         let ms = match value {
             Ok(None) => 0,
             Ok(Some(bytes)) => decode_timestamp_bound(bytes)
-                .unwrap_or_else(|| self.estimated_time_ms(now) + BOUND_AHEAD_MS),
-            Err(_) => self.estimated_time_ms(now) + BOUND_AHEAD_MS,
+                .unwrap_or_else(|| self.estimated_time_ms(now) + TIMESTAMP_BOUND_LEAD_MS),
+            Err(_) => self.estimated_time_ms(now) + TIMESTAMP_BOUND_LEAD_MS,
         };
-        self.last_timestamp = self.last_timestamp.max(HlcTimestamp::at_ms(ms));
+        self.last_timestamp = self.last_timestamp.max(HlcTimestamp::from_unix_ms(ms));
         self.bound = TimestampBound::Known { ms, writing: None };
         true
     }
 
     /// Returns the store write that raises the bound on timestamps, if the time is about to reach it.
-    pub(crate) fn extend_timestamp_bound(&mut self, now: Moment, io_id: IoId) -> Option<Write> {
+    pub(crate) fn extend_timestamp_bound(
+        &mut self,
+        now: ClockReading,
+        io_id: IoId,
+    ) -> Option<Write> {
         let time = self.estimated_time_ms(now);
-        let issued_ms = self.last_timestamp.ms();
+        let issued_ms = self.last_timestamp.unix_ms();
         let TimestampBound::Known { ms, writing } = &mut self.bound else {
             return None;
         };
@@ -417,18 +428,18 @@ impl HybridClock {
             return None;
         }
         let least = issued_ms.saturating_add(BOUND_AHEAD_OF_TIMESTAMPS_MS);
-        let ms = time.saturating_add(BOUND_AHEAD_MS).max(least);
-        *writing = Some(BoundWrite { io_id, ms });
+        let ms = time.saturating_add(TIMESTAMP_BOUND_LEAD_MS).max(least);
+        *writing = Some(PendingTimestampBoundWrite { io_id, ms });
         Some(Write::Put {
             table: Table::Meta,
-            key: Bytes::from_static(META_BOUND_KEY),
+            key: Bytes::from_static(META_TIMESTAMP_BOUND_KEY),
             value: encode_timestamp_bound(ms),
         })
     }
 
     /// Handles the store's result of writing a new bound on timestamps; `stored` is false if the
     /// disk was full. Returns false if `io_id` belongs to another store command.
-    pub(crate) fn on_bound_written(&mut self, io_id: IoId, stored: bool) -> bool {
+    pub(crate) fn on_timestamp_bound_written(&mut self, io_id: IoId, stored: bool) -> bool {
         let TimestampBound::Known { ms, writing } = &mut self.bound else {
             return false;
         };
@@ -446,11 +457,11 @@ impl HybridClock {
 fn encode_timestamp_bound(ms: u64) -> Bytes {
     let mut out = BytesMut::from(&b"QSB\x01"[..]);
     out.extend_from_slice(&ms.to_le_bytes());
-    metadata::with_checksum(out)
+    metadata_framing::with_checksum(out)
 }
 
 fn decode_timestamp_bound(bytes: &[u8]) -> Option<u64> {
-    let ms = metadata::verify_checksum(bytes)?.strip_prefix(b"QSB\x01")?;
+    let ms = metadata_framing::verify_checksum(bytes)?.strip_prefix(b"QSB\x01")?;
     ms.try_into().ok().map(u64::from_le_bytes)
 }
 
@@ -465,9 +476,9 @@ mod tests {
     const HOUR_MS: u64 = 3_600_000;
     const START_MS: u64 = 1_750_000_000_000;
 
-    fn at(mono_ms: u64, wall_ms: u64) -> Moment {
+    fn at(mono_ms: u64, wall_ms: u64) -> ClockReading {
         let mono = Instant::from_nanos(0) + Duration::from_millis(mono_ms);
-        Moment { mono, wall_ms }
+        ClockReading { mono, wall_ms }
     }
 
     fn peer(id: u64) -> NodeId {
@@ -481,12 +492,15 @@ mod tests {
         clock.set_ring_members((2..=6).map(peer).collect());
         clock.set_site_members(vec![peer(2), peer(3)]);
         clock.record_peer_clock(peer(2), START_MS, now);
-        assert!(clock.is_agreed_by_all_sites(now), "the other site has not reported");
+        assert!(
+            clock.is_agreed_by_all_sites(now),
+            "the other site has not reported"
+        );
         clock.record_peer_clock(peer(3), START_MS, now);
         for far in 4..=6 {
             clock.record_peer_clock(peer(far), START_MS + HOUR_MS, now);
         }
-        assert_eq!(clock.confirmed_ms(now), Some(START_MS));
+        assert_eq!(clock.majority_confirmed_time_ms(now), Some(START_MS));
         assert!(!clock.is_agreed_by_all_sites(now));
     }
 
@@ -496,14 +510,14 @@ mod tests {
         let now = at(0, START_MS);
         clock.record_peer_clock(peer(2), START_MS, now);
         clock.record_peer_clock(peer(3), START_MS, now);
-        clock.begin_bound_read(IoId(1));
-        assert!(clock.on_bound_read(IoId(1), &Ok(None), now));
+        clock.begin_timestamp_bound_read(IoId(1));
+        assert!(clock.on_timestamp_bound_read(IoId(1), &Ok(None), now));
         assert!(clock.extend_timestamp_bound(now, IoId(2)).is_some());
         assert!(
             clock.extend_timestamp_bound(now, IoId(3)).is_none(),
             "one at a time"
         );
-        assert!(clock.on_bound_written(IoId(2), true));
+        assert!(clock.on_timestamp_bound_written(IoId(2), true));
         clock
     }
 
@@ -512,9 +526,9 @@ mod tests {
         let mut clock = clock();
         for wall in [START_MS + HOUR_MS, START_MS - HOUR_MS] {
             let timestamp = clock.next_timestamp(at(100, wall)).unwrap();
-            assert_eq!(timestamp.ms(), START_MS + 100);
+            assert_eq!(timestamp.unix_ms(), START_MS + 100);
         }
-        let ahead = HlcTimestamp::at_ms(START_MS + HOUR_MS);
+        let ahead = HlcTimestamp::from_unix_ms(START_MS + HOUR_MS);
         assert!(!clock.observe(ahead, at(100, START_MS + HOUR_MS)));
     }
 
@@ -553,7 +567,7 @@ mod tests {
             let now = at(minute * 60_012, wall_ms);
             clock.record_peer_clock(peer(2), wall_ms, now);
             clock.record_peer_clock(peer(3), wall_ms, now);
-            assert_eq!(clock.confirmed_ms(now), Some(wall_ms));
+            assert_eq!(clock.majority_confirmed_time_ms(now), Some(wall_ms));
         }
     }
 
@@ -576,12 +590,12 @@ mod tests {
             let mut clock = HybridClock::new();
             let now = at(0, wrong);
             clock.set_ring_members(vec![peer(2), peer(3)]);
-            assert_eq!(clock.confirmed_ms(now), None);
+            assert_eq!(clock.majority_confirmed_time_ms(now), None);
             clock.record_peer_clock(peer(2), START_MS, now);
             assert!(clock.has_majority());
-            assert_eq!(clock.confirmed_ms(now), None);
+            assert_eq!(clock.majority_confirmed_time_ms(now), None);
             clock.record_peer_clock(peer(3), START_MS, now);
-            assert_eq!(clock.confirmed_ms(now), Some(START_MS));
+            assert_eq!(clock.majority_confirmed_time_ms(now), Some(START_MS));
         }
     }
 
@@ -592,7 +606,10 @@ mod tests {
         clock.record_peer_clock(peer(2), START_MS, at(0, START_MS));
         let now = at(5_000, START_MS - HOUR_MS);
         clock.record_peer_clock(peer(2), START_MS + 5_000, now);
-        assert_eq!(clock.confirmed_ms(now), Some(START_MS + 5_000));
+        assert_eq!(
+            clock.majority_confirmed_time_ms(now),
+            Some(START_MS + 5_000)
+        );
     }
 
     proptest::proptest! {
@@ -613,10 +630,10 @@ mod tests {
             clock.set_ring_members((1..clocks.len() as u64).map(peer).collect());
             for other in 1..clocks.len() {
                 clock.record_peer_clock(peer(other as u64), wall(other), now);
-                let error = clock.confirmed_ms(now).map_or(0, |ms| ms.abs_diff(START_MS));
+                let error = clock.majority_confirmed_time_ms(now).map_or(0, |ms| ms.abs_diff(START_MS));
                 assert!(error <= UNCERTAINTY_MAX_MS);
             }
-            assert_eq!(clock.confirmed_ms(now), Some(START_MS));
+            assert_eq!(clock.majority_confirmed_time_ms(now), Some(START_MS));
         }
     }
 
@@ -650,8 +667,8 @@ mod tests {
             Err(Limit::StampLease),
             "nothing is known yet"
         );
-        second.begin_bound_read(IoId(1));
-        second.on_bound_read(IoId(1), &Ok(Some(value)), now);
+        second.begin_timestamp_bound_read(IoId(1));
+        second.on_timestamp_bound_read(IoId(1), &Ok(Some(value)), now);
         assert_eq!(
             second.next_timestamp(now),
             Err(Limit::ClockSkew),
@@ -664,7 +681,7 @@ mod tests {
             "all timestamps below the bound may have been issued"
         );
         second.extend_timestamp_bound(now, IoId(2)).unwrap();
-        assert!(second.on_bound_written(IoId(2), true));
+        assert!(second.on_timestamp_bound_written(IoId(2), true));
         assert!(timestamp < second.next_timestamp(now).unwrap());
     }
 
@@ -676,8 +693,8 @@ mod tests {
             clock.record_peer_clock(peer(id), now.wall_ms, now);
         }
         let write = clock.extend_timestamp_bound(now, IoId(7)).unwrap();
-        assert!(clock.on_bound_written(IoId(7), true));
-        assert!(START_MS + HOUR_MS <= clock.next_timestamp(now).unwrap().ms());
+        assert!(clock.on_timestamp_bound_written(IoId(7), true));
+        assert!(START_MS + HOUR_MS <= clock.next_timestamp(now).unwrap().unix_ms());
         write
     }
 
@@ -697,8 +714,8 @@ mod tests {
         assert_eq!(clock.rewind_if_ahead(now), Some(HOUR_MS - 5_000));
         assert_eq!(clock.rewind_if_ahead(now), None, "once");
         let timestamp = clock.next_timestamp(now).unwrap();
-        assert!(before < timestamp && timestamp.ms() <= now.wall_ms + SKEW_MAX_MS);
-        let of_then = HlcTimestamp::at_ms(START_MS + HOUR_MS);
+        assert!(before < timestamp && timestamp.unix_ms() <= now.wall_ms + SKEW_MAX_MS);
+        let of_then = HlcTimestamp::from_unix_ms(START_MS + HOUR_MS);
         assert!(!clock.observe(of_then, now));
         assert!(clock.next_timestamp(now).unwrap() < of_then);
     }
@@ -710,13 +727,13 @@ mod tests {
         };
         let mut second = HybridClock::new();
         let now = at(0, START_MS + 9_000);
-        second.begin_bound_read(IoId(1));
-        second.on_bound_read(IoId(1), &Ok(Some(value)), now);
+        second.begin_timestamp_bound_read(IoId(1));
+        second.on_timestamp_bound_read(IoId(1), &Ok(Some(value)), now);
         second.record_peer_clock(peer(2), START_MS - HOUR_MS, now);
         assert_eq!(second.rewind_if_ahead(now), None, "two clocks that differ");
         second.record_peer_clock(peer(3), now.wall_ms, now);
         assert!(second.rewind_if_ahead(now).is_some());
-        assert!(second.next_timestamp(now).unwrap().ms() <= now.wall_ms + SKEW_MAX_MS);
+        assert!(second.next_timestamp(now).unwrap().unix_ms() <= now.wall_ms + SKEW_MAX_MS);
     }
 
     #[test]
@@ -725,14 +742,14 @@ mod tests {
         for start in 0..100 {
             let now = at(0, START_MS + start * 1_000);
             let mut clock = HybridClock::new();
-            clock.begin_bound_read(IoId(1));
-            assert!(clock.on_bound_read(IoId(1), &Ok(stored), now));
+            clock.begin_timestamp_bound_read(IoId(1));
+            assert!(clock.on_timestamp_bound_read(IoId(1), &Ok(stored), now));
             let Some(Write::Put { value, .. }) = clock.extend_timestamp_bound(now, IoId(2)) else {
                 unreachable!("all timestamps up to the bound may have been issued")
             };
-            assert!(clock.on_bound_written(IoId(2), true));
+            assert!(clock.on_timestamp_bound_written(IoId(2), true));
             let timestamp = clock.next_timestamp(now).unwrap();
-            assert!(timestamp.ms() <= now.wall_ms + BOUND_AHEAD_MS);
+            assert!(timestamp.unix_ms() <= now.wall_ms + TIMESTAMP_BOUND_LEAD_MS);
             stored = Some(value);
         }
     }
@@ -740,16 +757,16 @@ mod tests {
     #[test]
     fn timestamps_stay_below_durable_bound() {
         let mut clock = clock();
-        let late = at(BOUND_AHEAD_MS, START_MS + BOUND_AHEAD_MS);
+        let late = at(TIMESTAMP_BOUND_LEAD_MS, START_MS + TIMESTAMP_BOUND_LEAD_MS);
         assert_eq!(clock.next_timestamp(late), Err(Limit::StampLease));
         clock.extend_timestamp_bound(late, IoId(5)).unwrap();
         assert!(
-            clock.on_bound_written(IoId(5), false),
+            clock.on_timestamp_bound_written(IoId(5), false),
             "rejected by the disk"
         );
         assert_eq!(clock.next_timestamp(late), Err(Limit::StampLease));
         clock.extend_timestamp_bound(late, IoId(6)).unwrap();
-        assert!(clock.on_bound_written(IoId(6), true));
+        assert!(clock.on_timestamp_bound_written(IoId(6), true));
         assert!(clock.next_timestamp(late).is_ok());
     }
 

@@ -18,16 +18,16 @@ use quorate_wire::{ErrorBody, ErrorCode, Limit};
 use crate::{
     cluster::{
         Cluster,
-        addresses::{ForgottenNode, LastSeen},
+        address_book::{ForgottenNode, LastSeen},
         pending_members::{
             JoinResponse, META_MEMBERS_KEY, MemberRecord, PendingMember, records_from_bytes,
             records_to_bytes,
         },
     },
     effect::{
-        api::{KnownMembers, Output},
-        event::Event,
-        outbox::{Continuation, Outbox},
+        node_io::{KnownMembers, Output},
+        observability_event::Event,
+        outbox::{AfterPersistAction, Outbox},
     },
     message::{Message, TrafficClass},
     storage::Write,
@@ -59,7 +59,7 @@ impl Cluster {
             let has_left =
                 self.initial_ring.member(id).is_some() && self.config.member(id).is_none();
             if !has_left || id == self.me {
-                self.add_peer(out, member.clone());
+                self.add_pending_member(out, member.clone());
             }
         }
         if let Some(members) = &known.stored {
@@ -68,14 +68,14 @@ impl Cluster {
     }
 
     /// Adds a pending member: a node that has joined the cluster, but is not in the ring yet.
-    pub(crate) fn add_peer(&mut self, out: &mut Outbox, member: Member) {
+    pub(crate) fn add_pending_member(&mut self, out: &mut Outbox, member: Member) {
         let last_seen = LastSeen::now(self.now.mono);
         let id = member.id;
         if self.config.member(id).is_some() {
             self.set_provisional_address(out, id, &member.address);
             return;
         }
-        self.upsert_pending(
+        self.upsert_pending_member(
             out,
             PendingMember {
                 member,
@@ -106,7 +106,7 @@ impl Cluster {
         member: &Member,
     ) -> Result<JoinResponse, ErrorBody> {
         match self.config.member(member.id) {
-            Some(known) => self.readmit(out, &known.clone(), member)?,
+            Some(known) => self.handle_member_rejoin(out, &known.clone(), member)?,
             None => self.admit_pending(out, member)?,
         }
         self.record_removed_node_seen(member.id);
@@ -135,7 +135,7 @@ impl Cluster {
             return Err(ErrorBody::overloaded(Limit::Members, message));
         }
         let known = known.map_or(0, |known| known.version);
-        let version = known.max(self.addresses.version(member.id));
+        let version = known.max(self.addresses.address_version(member.id));
         let pending = PendingMember {
             member: member.clone(),
             version: version.saturating_add(1),
@@ -143,7 +143,7 @@ impl Cluster {
             has_left: false,
             applicant,
         };
-        if self.upsert_pending(out, pending) {
+        if self.upsert_pending_member(out, pending) {
             self.broadcast_members(out);
         }
         Ok(())
@@ -151,7 +151,7 @@ impl Cluster {
 
     /// Handles a ring member's join request, possibly from a new address. Rejects the request if the member
     /// is still up at its old address.
-    pub(crate) fn readmit(
+    pub(crate) fn handle_member_rejoin(
         &mut self,
         out: &mut Outbox,
         known: &Member,
@@ -178,7 +178,7 @@ impl Cluster {
             );
             return Err(ErrorBody::new(ErrorCode::Conflict, message));
         }
-        let version = self.addresses.version(known.id).saturating_add(1);
+        let version = self.addresses.address_version(known.id).saturating_add(1);
         if self.update_member_address(out, known.id, &requester.address, version) {
             self.broadcast_members(out);
         }
@@ -187,8 +187,8 @@ impl Cluster {
 
     /// Replaces an address that another process of the member has announced, such as a clone that is gone.
     /// The member cannot do that itself: no message reaches it, so it never learns of the wrong address.
-    pub(crate) fn reclaim_address(&mut self, out: &mut Outbox, node: NodeId, address: &str) {
-        let version = self.addresses.version(node);
+    pub(crate) fn override_clone_address(&mut self, out: &mut Outbox, node: NodeId, address: &str) {
+        let version = self.addresses.address_version(node);
         if version != 0
             && self.addresses.address(node) != Some(address)
             && self.update_member_address(out, node, address, version.saturating_add(1))
@@ -203,7 +203,7 @@ impl Cluster {
         let Some(own) = self.addresses.own_member().cloned() else {
             return;
         };
-        let version = self.addresses.version(own.id);
+        let version = self.addresses.address_version(own.id);
         if let Some(member) = self.config.member(own.id) {
             if self.with_current_address(member).address == own.address {
                 return;
@@ -282,7 +282,7 @@ impl Cluster {
     pub(crate) fn expire_pending_members(&mut self, out: &mut Outbox) {
         let now = self.now.mono;
         let after = self.limits.pending_member_ttl;
-        self.addresses.forget_removed_nodes(now, after);
+        self.addresses.expire_removal_records(now, after);
         let all: Vec<NodeId> = self.pending_members.keys().copied().collect();
         let mut expired = Vec::new();
         for node in all {
@@ -305,13 +305,13 @@ impl Cluster {
 
     /// Disconnects from a node and forgets it. If it restarts, the lack of contact makes it request to join.
     fn disconnect(&mut self, out: &mut Outbox, node: NodeId) {
-        self.gossip.remove(node);
+        self.gossip.remove_member(node);
         self.addresses.mark_peer_notified(node);
         out.push(Output::Disconnect(node));
         if let Some(pending) = self.pending_members.remove(&node) {
             let name = pending.member.name;
             out.event(Event::MemberForgotten { name });
-            self.update_unadmitted(out);
+            self.recompute_unadmitted_nodes(out);
         }
     }
 
@@ -335,7 +335,7 @@ impl Cluster {
             version,
             since,
         };
-        let has_changed = self.addresses.record_removal(forgotten);
+        let has_changed = self.addresses.record_node_removal(forgotten);
         if has_changed {
             self.disconnect(out, id);
         }
@@ -345,7 +345,7 @@ impl Cluster {
     /// Handles an operator's request to forget a node outside the ring. Fails while that node is
     /// up.
     pub(crate) fn forget_node(&mut self, out: &mut Outbox, name: &str) -> Result<(), ErrorBody> {
-        let id = NodeId::of_name(name);
+        let id = NodeId::from_name(name);
         if self.is_seen_alive(id) || id == self.me {
             let message = format!(
                 "{name} is not in the ring, but is still up: stop it, and repeat this command \
@@ -383,7 +383,7 @@ impl Cluster {
         };
         let version = record.version;
         let away = Duration::from_secs(record.last_seen_ago_s);
-        let last_seen = LastSeen::ago(self.now.mono, away);
+        let last_seen = LastSeen::with_age(self.now.mono, away);
         if record.is_forgotten {
             return self.apply_removal(out, member, version, last_seen);
         }
@@ -391,7 +391,7 @@ impl Cluster {
             return version != 0
                 && self.update_member_address(out, member.id, &member.address, version);
         }
-        self.upsert_pending(
+        self.upsert_pending_member(
             out,
             PendingMember {
                 member,
@@ -404,7 +404,7 @@ impl Cluster {
     }
 
     /// Adds or updates a pending member (a node that has joined but is not in the ring). True if it changed.
-    fn upsert_pending(&mut self, out: &mut Outbox, pending: PendingMember) -> bool {
+    fn upsert_pending_member(&mut self, out: &mut Outbox, pending: PendingMember) -> bool {
         let id = pending.member.id;
         let now = self.now.mono;
         if self.config.member(id).is_some() || self.addresses.is_forgotten(id, pending.version) {
@@ -412,7 +412,7 @@ impl Cluster {
         }
         let full = self.pending_members.len() >= MEMBERS_MAX;
         match self.pending_members.get_mut(&id) {
-            Some(known) if !pending.replaces(known) => {
+            Some(known) if !pending.supersedes(known) => {
                 known.last_seen = known.last_seen.latest(pending.last_seen, now);
                 return false;
             }
@@ -422,29 +422,29 @@ impl Cluster {
             }
             Some(_) | None => {}
         }
-        self.gossip.add(now, id);
+        self.gossip.add_member(now, id);
         if id != self.me {
             let connect = Output::Connect(pending.member.clone());
             out.push(connect);
         }
         self.pending_members.insert(id, pending);
-        self.update_unadmitted(out);
+        self.recompute_unadmitted_nodes(out);
         true
     }
 
     /// Updates the pending members (known nodes outside the ring) after a ring change. Adds the nodes that
     /// have left the ring, unless they were declared dead, and removes those that have entered it.
-    pub(crate) fn retain_departed_members(&mut self, out: &mut Outbox, before: &ClusterConfig) {
+    pub(crate) fn keep_departed_as_pending(&mut self, out: &mut Outbox, before: &ClusterConfig) {
         let last_seen = LastSeen::now(self.now.mono);
         self.remove_dead_members(out, before);
         for member in surviving_members(before, &self.config.dead.clone()) {
             if self.config.member(member.id).is_none() {
                 let (member, version) = (
                     self.with_current_address(member),
-                    self.addresses.version(member.id),
+                    self.addresses.address_version(member.id),
                 );
                 self.addresses.remove_address(member.id);
-                self.upsert_pending(
+                self.upsert_pending_member(
                     out,
                     PendingMember {
                         member,
@@ -457,8 +457,8 @@ impl Cluster {
             }
         }
         for node in self.config.members_of_both_rings() {
-            self.gossip.add(self.now.mono, node);
-            self.addresses.cancel_removal(node);
+            self.gossip.add_member(self.now.mono, node);
+            self.addresses.mark_rejoined(node);
             let removed = self.pending_members.remove(&node);
             let in_ring = self.config.member(node);
             if let (Some(removed), Some(in_ring)) = (removed, in_ring)
@@ -477,7 +477,7 @@ impl Cluster {
         let dead = [before.dead.as_slice(), &self.config.dead].concat();
         let mut changed = false;
         for member in dead.into_iter().filter_map(|id| before.member(id)) {
-            let version = self.addresses.version(member.id).saturating_add(1);
+            let version = self.addresses.address_version(member.id).saturating_add(1);
             let since = LastSeen::now(self.now.mono);
             changed |= self.apply_removal(out, member.clone(), version, since);
         }
@@ -529,15 +529,16 @@ impl Cluster {
 
     /// Stores the list of known nodes.
     fn store_members(&self, out: &mut Outbox) {
-        let members = self.known_members_write(out.config_being_stored().unwrap_or(&self.config));
-        out.persist(vec![members], Continuation::Nothing);
+        let members =
+            self.known_members_store_write(out.config_being_stored().unwrap_or(&self.config));
+        out.persist(vec![members], AfterPersistAction::Nothing);
     }
 
     /// Returns the store write that saves the known nodes that the configuration `after` does not
     /// list. The caller must store this write and `after` in one batch. Otherwise a crash between
     /// the two would lose track of nodes that have left.
-    pub(crate) fn known_members_write(&self, after: &ClusterConfig) -> Write {
-        Write::meta(
+    pub(crate) fn known_members_store_write(&self, after: &ClusterConfig) -> Write {
+        Write::put_meta(
             META_MEMBERS_KEY,
             records_to_bytes(&self.member_records(after)),
         )
@@ -580,7 +581,7 @@ impl Cluster {
             all.insert(*id, record);
         }
         all.retain(|id, _| !is_listed(id));
-        for (node, address, version) in self.addresses.moved_members() {
+        for (node, address, version) in self.addresses.members_with_new_address() {
             if let Some(member) = after.member(node).or_else(|| self.config.member(node)) {
                 let record = MemberRecord {
                     address: address.to_owned(),

@@ -15,19 +15,19 @@ use litemap::LiteMap;
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 
-use crate::{cluster::hedging::HedgeBudget, message::RpcId, model::limits::Limits};
+use crate::{cluster::hedged_read_budget::HedgeBudget, message::RpcId, model::limits::Limits};
 
 /// Assumed latency of a peer that has not responded yet.
 const INITIAL_LATENCY: Duration = Duration::from_millis(50);
 /// One read in this many exceeds a peer's tail latency, which is therefore the 98th percentile.
-const READS_PER_SLOW_READ: u64 = 50;
+const TAIL_EXCEEDED_ONE_IN: u64 = 50;
 /// Each fast read lowers a peer's estimated tail latency by the fraction `1 / TAIL_DECAY_DIVISOR`.
 const TAIL_DECAY_DIVISOR: u64 = 512;
 /// A peer that got no request for this long is sent one, only to measure its latency.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug)]
-struct RoundTrip {
+struct RoundTripEstimate {
     smooth_us: u64,
     deviation_us: u64,
 }
@@ -42,7 +42,7 @@ struct Probe {
 /// Latencies of all peers.
 #[derive(Debug, Default)]
 pub(crate) struct PeerLatencies {
-    latency: LiteMap<NodeId, RoundTrip>,
+    latency: LiteMap<NodeId, RoundTripEstimate>,
     /// Each peer's estimated 98th percentile read latency, in nanoseconds.
     tail_ns: LiteMap<NodeId, u64>,
     /// When each peer was last sent a request whose latency is measured.
@@ -66,7 +66,7 @@ impl PeerLatencies {
     /// Records that a peer responded after `elapsed`.
     pub(crate) fn record_latency(&mut self, peer: NodeId, elapsed: Duration) {
         let sample = u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX >> 8);
-        let latency = self.latency.entry(peer).or_insert(RoundTrip {
+        let latency = self.latency.entry(peer).or_insert(RoundTripEstimate {
             smooth_us: sample,
             deviation_us: sample / 2,
         });
@@ -139,7 +139,7 @@ impl PeerLatencies {
     /// Raises a peer's estimated tail latency, after a read that was slower than the estimate.
     pub(crate) fn record_slow_read(&mut self, peer: NodeId, limits: &Limits) {
         let tail = nanos(self.tail_latency(peer, limits));
-        let longer = tail + tail / TAIL_DECAY_DIVISOR * (READS_PER_SLOW_READ - 1);
+        let longer = tail + tail / TAIL_DECAY_DIVISOR * (TAIL_EXCEEDED_ONE_IN - 1);
         self.tail_ns
             .insert(peer, clamp_tail_latency(longer, limits));
     }

@@ -11,7 +11,7 @@ use quorate_ring::{MAIN_SITE, Member, MemberError};
 use quorate_wire::decode_body;
 use serde::{Deserialize, Serialize};
 
-use super::addresses::LastSeen;
+use super::address_book::LastSeen;
 
 /// A node that has joined the cluster but is not in the ring. Of several descriptions of one node,
 /// the highest version counts.
@@ -30,7 +30,7 @@ pub(crate) struct PendingMember {
 impl PendingMember {
     /// True if this description of a pending member supersedes `other`. If their versions are
     /// equal, the remaining fields decide, so that all nodes choose the same description.
-    pub(crate) fn replaces(&self, other: &Self) -> bool {
+    pub(crate) fn supersedes(&self, other: &Self) -> bool {
         let rank = |pending: &Self| {
             let Member {
                 address,
@@ -40,13 +40,11 @@ impl PendingMember {
                 ..
             } = &pending.member;
             let Self {
-                version,
-                has_left: left,
-                ..
+                version, has_left, ..
             } = pending;
             (
                 *version,
-                *left,
+                *has_left,
                 pending.applicant,
                 address.clone(),
                 site.clone(),
@@ -110,7 +108,7 @@ impl MemberRecord {
         } else {
             &self.site
         };
-        Member::new(&self.name, &self.address, &self.zone, self.weight)?.in_site(site)
+        Member::new(&self.name, &self.address, &self.zone, self.weight)?.with_site(site)
     }
 }
 
@@ -147,16 +145,16 @@ pub struct JoinResponse {
     pub members: Bytes,
     /// The status of the member's data. It is sent only on request, so release 0.4.0 never receives it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub report: Option<ReplicaReport>,
+    pub report: Option<RebuildSourceReport>,
 }
 
 /// What a member reports about its own data to a node whose store cannot be opened.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ReplicaReport {
+pub struct RebuildSourceReport {
     /// True if the member is registered, and is neither rebuilding nor quarantining.
     pub is_serving: bool,
     /// The ranges in which the member may have lost records.
-    pub gaps: Vec<crate::storage::gap::Gap>,
+    pub gaps: Vec<crate::storage::lost_range::Gap>,
 }
 
 /// Encodes member records for disk and network.
@@ -208,20 +206,20 @@ mod tests {
 
     #[test]
     fn pending_member_versions_are_totally_ordered() {
-        let left = PendingMember {
+        let has_left = PendingMember {
             has_left: true,
             ..pending("h:1", 1)
         };
         let records = [
             pending("h:1", 1),
             pending("h:2", 1),
-            left,
+            has_left,
             pending("h:1", 2),
         ];
         for (at, a) in records.iter().enumerate() {
-            assert!(!a.replaces(a));
+            assert!(!a.supersedes(a));
             for b in &records[at + 1..] {
-                assert!(b.replaces(a) && !a.replaces(b));
+                assert!(b.supersedes(a) && !a.supersedes(b));
             }
         }
     }

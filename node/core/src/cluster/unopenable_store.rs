@@ -13,7 +13,7 @@ use quorate_ring::{ClusterConfig, NodeId, Partition, Phase};
 
 use super::{
     buckets::Catalogue,
-    pending_members::{JoinResponse, ReplicaReport},
+    pending_members::{JoinResponse, RebuildSourceReport},
 };
 
 /// Why an unopenable store cannot safely be replaced by a rebuild. Nodes are identified by name.
@@ -61,7 +61,7 @@ pub enum RebuildBlocker {
 /// # Errors
 ///
 /// The first [`RebuildBlocker`] found. Permanent blockers take precedence over transient ones.
-pub fn check_rebuild(
+pub fn check_rebuild_is_safe(
     me: NodeId,
     responses: &BTreeMap<NodeId, JoinResponse>,
 ) -> Result<(), RebuildBlocker> {
@@ -81,7 +81,7 @@ pub fn check_rebuild(
     if ring.members().iter().all(|member| member.id != me) {
         return Err(RebuildBlocker::NotInRing);
     }
-    let catalogue = Catalogue::of_config(config, ring.replicas_limit())
+    let catalogue = Catalogue::from_config(config, ring.replicas_limit())
         .map_err(|_| RebuildBlocker::NoResponse)?;
     // A node with an older configuration may not know that it has been suspended.
     let current = decoded.iter().filter(|(_, theirs, _)| theirs == config);
@@ -97,7 +97,9 @@ pub fn check_rebuild(
             None => RebuildBlocker::Unresponsive,
             Some(None) => RebuildBlocker::OldRelease,
             Some(Some(report)) if !report.is_serving => RebuildBlocker::NotServing,
-            Some(Some(report)) if has_shared_gap(config, &catalogue, [me, member.id], report) => {
+            Some(Some(report))
+                if has_lost_shared_range(config, &catalogue, [me, member.id], report) =>
+            {
                 RebuildBlocker::Gap
             }
             Some(Some(_)) => continue,
@@ -123,7 +125,7 @@ fn rebuild_sources(
     me: NodeId,
 ) -> Result<BTreeSet<NodeId>, RebuildBlocker> {
     let mut sources = BTreeSet::new();
-    for placement in catalogue.placements() {
+    for placement in catalogue.distinct_placements() {
         for partition in (0..config.ring.partitions().count()).map(Partition) {
             let owners = config.ring.partition_owners(partition, placement);
             if owners[..] == [me] {
@@ -144,20 +146,20 @@ fn rebuild_sources(
 }
 
 /// True if a reported gap may have held records that both `nodes` own.
-fn has_shared_gap(
+fn has_lost_shared_range(
     config: &ClusterConfig,
     catalogue: &Catalogue,
     nodes: [NodeId; 2],
-    report: &ReplicaReport,
+    report: &RebuildSourceReport,
 ) -> bool {
     let partitions = config.ring.partitions();
     report.gaps.iter().any(|gap| {
         let placements = match gap.bucket {
             Some(id) => Vec::from_iter(catalogue.placement(id)),
-            None => catalogue.placements(),
+            None => catalogue.distinct_placements(),
         };
         (0..partitions.count()).map(Partition).any(|partition| {
-            let (low, high) = partitions.tokens(partition).into_inner();
+            let (low, high) = partitions.token_range(partition).into_inner();
             gap.overlaps(low, high)
                 && placements.iter().any(|placement| {
                     let owners = config.ring.partition_owners(partition, *placement);

@@ -13,18 +13,18 @@ use quorate_wire::Limit;
 
 use crate::{
     effect::{
-        activity::RequestTracker,
-        api::Output,
-        event::Event,
-        notice::{InternalEvent, Notice},
+        internal_message::{InternalEvent, OperationNotice},
+        node_io::Output,
+        observability_event::Event,
+        request_tracking::RequestTracker,
     },
     message::{
         Message, RpcId, TrafficClass,
-        range::{EpochFence, RangePage},
+        range_read::{EpochFence, RangePage},
     },
     model::gc_epoch::GcEpoch,
     replica::{JobResult, OpHandle, Rejection},
-    storage::{Command, IoId, Write, gap::GapChange, identity::Identity},
+    storage::{Command, IoId, Write, data_dir_identity::Identity, lost_range::GapChange},
 };
 
 /// The purpose of a store scan, which determines the component that receives the result.
@@ -49,14 +49,14 @@ pub(crate) enum ScanPurpose {
 
 /// The action that the node takes once a write of its own state is durable.
 #[derive(Debug)]
-pub(crate) enum Continuation {
+pub(crate) enum AfterPersistAction {
     /// Send this message, which relies on the stored state, as a Paxos vote does.
     Send(NodeId, Box<Message>),
     /// Send this digest of a key range, if it is still valid.
-    SendDigest(Box<PendingDigest>),
+    SendDigest(Box<DigestAwaitingSync>),
     /// Put this cluster configuration into force.
     AdoptConfig(Arc<ClusterConfig>),
-    ChangesStaged(StagedChangesWaiter),
+    ChangesStaged(StagedRingChangesWaiter),
     Identity(Identity),
     /// Record that this version of the table of known data directories is on disk, and respond to the peer
     /// that announced its directory.
@@ -80,7 +80,7 @@ pub(crate) enum Continuation {
 
 /// A digest that waits until the records that it confirms are durable.
 #[derive(Debug)]
-pub(crate) struct PendingDigest {
+pub(crate) struct DigestAwaitingSync {
     pub(crate) to: NodeId,
     pub(crate) id: RpcId,
     /// The ring epoch of the request.
@@ -91,7 +91,7 @@ pub(crate) struct PendingDigest {
 
 /// The peer, if any, to acknowledge once the staged ring changes are durable on this node.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum StagedChangesWaiter {
+pub(crate) enum StagedRingChangesWaiter {
     Peer(NodeId, RpcId),
     Nobody,
 }
@@ -114,7 +114,7 @@ pub(crate) struct Outbox {
     loopback: VecDeque<Message>,
     /// The peers that were sent data traffic since the last round of heartbeats.
     peers_in_use: BTreeSet<NodeId>,
-    notices: VecDeque<(OpHandle, Notice)>,
+    notices: VecDeque<(OpHandle, OperationNotice)>,
     internal_events: VecDeque<InternalEvent>,
     /// Urgent events, which the node handles before all other queued work.
     urgent_events: VecDeque<InternalEvent>,
@@ -122,7 +122,7 @@ pub(crate) struct Outbox {
     delayed_acks: Vec<(OpHandle, JobResult)>,
     last_io_id: u64,
     scan_purposes: BTreeMap<IoId, ScanPurpose>,
-    continuations: BTreeMap<IoId, Continuation>,
+    continuations: BTreeMap<IoId, AfterPersistAction>,
     next_op: u64,
     /// Observes outgoing calls and replies, to time client requests.
     pub(crate) activity: RequestTracker,
@@ -149,14 +149,14 @@ impl Outbox {
     }
 
     /// Allocates the `OpHandle` that identifies a new operation.
-    pub(crate) fn new_handle(&mut self) -> OpHandle {
-        let handle = self.new_detached_handle();
-        self.activity.attach(handle);
+    pub(crate) fn new_op_handle(&mut self) -> OpHandle {
+        let handle = self.new_background_op_handle();
+        self.activity.attach_op_to_request(handle);
         handle
     }
 
-    /// Like [`new_handle`](Self::new_handle), for work that the current request does not wait for.
-    pub(crate) const fn new_detached_handle(&mut self) -> OpHandle {
+    /// Like [`new_op_handle`](Self::new_op_handle), for work that the current request does not wait for.
+    pub(crate) const fn new_background_op_handle(&mut self) -> OpHandle {
         self.next_op += 1;
         OpHandle(self.next_op)
     }
@@ -175,7 +175,7 @@ impl Outbox {
     }
 
     /// Returns the peers that were sent data traffic since the last call of this method.
-    pub(crate) fn take_peers_in_use(&mut self) -> BTreeSet<NodeId> {
+    pub(crate) fn take_recently_used_peers(&mut self) -> BTreeSet<NodeId> {
         std::mem::take(&mut self.peers_in_use)
     }
 
@@ -185,22 +185,22 @@ impl Outbox {
 
     pub(crate) fn push(&mut self, output: Output) {
         if let Output::Reply { id, response } = &output {
-            self.activity.on_reply(*id, response);
+            self.activity.on_client_reply(*id, response);
         }
         self.outputs.push_back(output);
     }
 
     /// Queues a notice, the result of local work, for an operation.
-    pub(crate) fn notify(&mut self, op: OpHandle, notice: Notice) {
+    pub(crate) fn notify_operation(&mut self, op: OpHandle, notice: OperationNotice) {
         self.notices.push_back((op, notice));
     }
 
     /// Queues an internal event, which the node passes to the components that must act on it.
-    pub(crate) fn emit(&mut self, event: InternalEvent) {
+    pub(crate) fn emit_internal(&mut self, event: InternalEvent) {
         self.internal_events.push_back(event);
     }
 
-    /// Queues an internal event like [`emit`](Self::emit), but ahead of all other queued work.
+    /// Queues an internal event like [`emit_internal`](Self::emit_internal), but ahead of all other queued work.
     pub(crate) fn emit_urgent(&mut self, event: InternalEvent) {
         self.urgent_events.push_back(event);
     }
@@ -213,7 +213,7 @@ impl Outbox {
     /// Passes the results of the delayed local writes to their operations.
     pub(crate) fn release_delayed_acks(&mut self) {
         for (op, result) in std::mem::take(&mut self.delayed_acks) {
-            self.notify(op, Notice::JobDone(result));
+            self.notify_operation(op, OperationNotice::JobDone(result));
         }
     }
 
@@ -221,7 +221,7 @@ impl Outbox {
     pub(crate) fn fail_delayed_acks(&mut self, limit: Limit) {
         for (op, _) in std::mem::take(&mut self.delayed_acks) {
             let rejected = JobResult::Rejected(Rejection::Limit(limit));
-            self.notify(op, Notice::JobDone(rejected));
+            self.notify_operation(op, OperationNotice::JobDone(rejected));
         }
     }
 
@@ -241,7 +241,7 @@ impl Outbox {
     }
 
     /// Queues a store command that scans one page, and remembers its purpose. `command` must be a scan.
-    pub(crate) fn scan(&mut self, purpose: ScanPurpose, command: Command) {
+    pub(crate) fn queue_store_scan(&mut self, purpose: ScanPurpose, command: Command) {
         if let Command::Scan { io_id, .. } | Command::ReadMany { io_id, .. } = &command {
             self.scan_purposes.insert(*io_id, purpose);
         }
@@ -249,7 +249,7 @@ impl Outbox {
     }
 
     /// Writes the node's own state to the store in one batch. `then` runs once the batch is durable.
-    pub(crate) fn persist(&mut self, writes: Vec<Write>, then: Continuation) {
+    pub(crate) fn persist(&mut self, writes: Vec<Write>, then: AfterPersistAction) {
         let io_id = self.new_io_id();
         self.push(Output::Store(Command::Write { io_id, writes }));
         self.continuations.insert(io_id, then);
@@ -261,13 +261,13 @@ impl Outbox {
     }
 
     /// True if a scan that was requested before the command `io_id` is still in progress.
-    pub(crate) fn is_scanning_since_before(&self, io_id: IoId) -> bool {
+    pub(crate) fn has_scan_older_than(&self, io_id: IoId) -> bool {
         self.scan_purposes.range(..io_id).next().is_some()
     }
 
     /// Removes and returns the action to run now that the store write `io_id` has completed. `None` if the
     /// local replica issued the write.
-    pub(crate) fn take_continuation(&mut self, io_id: IoId) -> Option<Continuation> {
+    pub(crate) fn take_after_persist_action(&mut self, io_id: IoId) -> Option<AfterPersistAction> {
         let then = self.continuations.remove(&io_id)?;
         // If writes were reordered, an older identity, Paxos promise or configuration could end up on disk.
         assert!(
@@ -278,14 +278,17 @@ impl Outbox {
     }
 
     /// True if a store write is in progress whose follow-up action matches `kind`.
-    pub(crate) fn is_writing(&self, kind: impl Fn(&Continuation) -> bool) -> bool {
+    pub(crate) fn has_pending_store_write(
+        &self,
+        kind: impl Fn(&AfterPersistAction) -> bool,
+    ) -> bool {
         self.continuations.values().any(kind)
     }
 
     /// Returns the newest cluster configuration that is being written to disk.
     pub(crate) fn config_being_stored(&self) -> Option<&Arc<ClusterConfig>> {
         let configs = self.continuations.values().filter_map(|then| {
-            if let Continuation::AdoptConfig(config) = then {
+            if let AfterPersistAction::AdoptConfig(config) = then {
                 Some(config)
             } else {
                 None
@@ -297,7 +300,7 @@ impl Outbox {
     /// True if this GC epoch of `slot`, or a higher one, is being written to disk.
     pub(crate) fn is_storing_gc_epoch(&self, slot: u8, gc_epoch: GcEpoch) -> bool {
         self.continuations.values().any(|then| {
-            matches!(then, Continuation::GcEpochRaised(raise) if raise.slot == slot && gc_epoch <= raise.gc_epoch)
+            matches!(then, AfterPersistAction::GcEpochRaised(raise) if raise.slot == slot && gc_epoch <= raise.gc_epoch)
         })
     }
 
@@ -311,7 +314,7 @@ impl Outbox {
         output
     }
 
-    pub(crate) fn poll_notice(&mut self) -> Option<(OpHandle, Notice)> {
+    pub(crate) fn poll_notice(&mut self) -> Option<(OpHandle, OperationNotice)> {
         self.notices.pop_front()
     }
 

@@ -1,31 +1,31 @@
 //! Agreement on the cluster configuration, which holds the ring, buckets, grants and cluster version.
 //!
-//! [`Agreement`] gets one configuration chosen for each epoch, and stores it. The node adopts it once it is
-//! on disk. `paxos` and `voting` implement the consensus, on opaque bytes.
+//! [`ConfigAgreement`] gets one configuration chosen for each epoch, and stores it. The node adopts it once it is
+//! on disk. `paxos` and `paxos_driver` implement the consensus, on opaque bytes.
 //!
 //! The other modules decide what to propose, or apply the result:
 //!
-//! - `staging`, `ring_commands` and `ring_status` serve an operator's requests about the ring.
-//! - `buckets`, `access` and `finalize_upgrade` make all other changes, through `config_change`.
+//! - `ring_change_staging`, `ring_commands` and `ring_status` serve an operator's requests about the ring.
+//! - `bucket_changes`, `access_rules` and `finalize_upgrade` make all other changes, through `config_change`.
 //! - `bulk_load_leases` cancels abandoned bulk loads.
-//! - `fencing` holds back or rejects messages that were sent under another configuration.
+//! - `epoch_fencing` holds back or rejects messages that were sent under another configuration.
 //!
 //! `rebalance` moves the data after a ring change.
 
-pub(crate) mod access;
-pub(crate) mod buckets;
+pub(crate) mod access_rules;
+pub(crate) mod bucket_changes;
 pub(crate) mod bulk_load_leases;
 pub(crate) mod config_change;
-pub(crate) mod fencing;
+pub(crate) mod epoch_fencing;
 pub(crate) mod finalize_upgrade;
 mod paxos;
-mod plan_warnings;
+mod paxos_driver;
+pub(crate) mod ring_change_staging;
 pub(crate) mod ring_commands;
+mod ring_plan_warnings;
 pub(crate) mod ring_status;
-mod stage_broadcast;
-pub(crate) mod staging;
-pub(crate) mod version_floors;
-mod voting;
+mod staged_changes_broadcast;
+pub(crate) mod strong_version_floors;
 
 use std::{sync::Arc, time::Duration};
 
@@ -34,27 +34,31 @@ use quorate_gossip::Instant;
 use quorate_ring::{ClusterConfig, ClusterVersion, NodeId, RingEpoch};
 use quorate_wire::{ErrorBody, ErrorCode, Response, RingStatus};
 
-use self::voting::Voting;
+use self::paxos_driver::PaxosDriver;
 use crate::{
-    cluster::{Cluster, double_bootstrap::is_of_second_cluster},
-    effect::{event::Event, notice::InternalEvent, outbox::Continuation},
-    maintain::lifecycle::{directory_state::DirectoryState, gc_epochs::mark_left_ring_if_leaving},
+    cluster::{Cluster, double_bootstrap::is_second_cluster_config},
+    effect::{
+        internal_message::InternalEvent, observability_event::Event, outbox::AfterPersistAction,
+    },
+    maintain::data_directory::{
+        directory_state::DirectoryState, gc_epochs::mark_left_ring_if_leaving,
+    },
     message::{
         Message, RpcId,
-        paxos::{Ballot, Vote},
-        ring::RingMessage,
+        config_paxos::{Ballot, Vote},
+        ring_change::RingMessage,
     },
     runtime::context::{Cx, Origin},
     storage::{
         Write,
-        ring::{META_CONFIG_KEY, StoredRing, store_directory_version},
+        cluster_state::{META_CONFIG_KEY, StoredClusterState, store_data_dir_version},
     },
 };
 
 /// This node's part in choosing and storing the next configuration.
 #[derive(Debug)]
-pub(crate) struct Agreement {
-    voting: Voting,
+pub(crate) struct ConfigAgreement {
+    voting: PaxosDriver,
     /// The operator request that the open proposal belongs to, if any.
     operator: Option<OperatorRequest>,
     /// The request that forced a configuration without a vote. It completes once that is on disk.
@@ -71,11 +75,11 @@ struct OperatorRequest {
     follow_up: Option<ClusterConfig>,
 }
 
-impl Agreement {
-    pub(crate) fn new(stored: &StoredRing, cluster: &Cluster) -> Self {
+impl ConfigAgreement {
+    pub(crate) fn new(stored: &StoredClusterState, cluster: &Cluster) -> Self {
         let config = &cluster.config;
         Self {
-            voting: Voting::new(stored.acceptor.as_ref(), config.epoch, cluster.now.mono),
+            voting: PaxosDriver::new(stored.acceptor.as_ref(), config.epoch, cluster.now.mono),
             operator: None,
             forced_by: None,
             directory_version: stored.directory_version.max(config.version),
@@ -103,7 +107,7 @@ impl Agreement {
     }
 
     /// Proposes a configuration, and responds to the operator when the epoch is decided, or at `deadline`.
-    fn propose_for(
+    fn propose_for_operator(
         &mut self,
         cx: &mut Cx<'_>,
         operator: OperatorRequest,
@@ -117,19 +121,19 @@ impl Agreement {
     /// Withdraws the open proposal, unless an operator waits for it.
     fn withdraw_background_proposal(&mut self) {
         if self.operator.is_none() {
-            self.voting.withdraw();
+            self.voting.withdraw_proposal();
         }
     }
 
     /// Staggers a proposal that any voter could make. Returns true once `delay`, plus a delay for each
     /// earlier voter, has passed since the first call in this epoch.
-    pub(crate) fn await_turn(&mut self, cx: &Cx<'_>, delay: Duration) -> bool {
-        self.voting.await_turn(cx, delay)
+    pub(crate) fn is_turn_to_propose(&mut self, cx: &Cx<'_>, delay: Duration) -> bool {
+        self.voting.is_turn_to_propose(cx, delay)
     }
 
-    /// Resets the timer of `await_turn`, because there is nothing to propose any more.
-    pub(crate) const fn cancel_turn(&mut self) {
-        self.voting.cancel_turn();
+    /// Resets the timer of `is_turn_to_propose`, because there is nothing to propose any more.
+    pub(crate) const fn cancel_proposal_turn(&mut self) {
+        self.voting.cancel_proposal_turn();
     }
 
     /// Handles phase 1 of a peer's ballot or, given a `value`, phase 2.
@@ -145,7 +149,7 @@ impl Agreement {
         if epoch <= cx.cluster.config.epoch {
             cx.send_config(from);
         } else if may_vote(cx, directory, epoch) {
-            self.voting.yield_to(cx, from);
+            self.voting.yield_to_rival_proposer(cx, from);
             if value
                 .as_ref()
                 .is_none_or(|next| is_valid_successor(cx, epoch, next))
@@ -166,7 +170,7 @@ impl Agreement {
         vote: Vote,
     ) {
         if let Some(value) = self.voting.on_vote(cx, from, epoch, ballot, vote)
-            && let Some(config) = decode_chosen(cx, &value)
+            && let Some(config) = decode_chosen_config(cx, &value)
         {
             broadcast_decision(cx, &config);
             self.learn_config(cx, directory, config);
@@ -179,7 +183,7 @@ impl Agreement {
         directory: &mut DirectoryState,
         bytes: &Bytes,
     ) {
-        if let Some(config) = decode_chosen(cx, bytes) {
+        if let Some(config) = decode_chosen_config(cx, bytes) {
             self.learn_config(cx, directory, config);
         }
     }
@@ -207,32 +211,32 @@ impl Agreement {
         }
         let next = config.epoch.get() == latest.epoch.get() + 1;
         if (next && config.previous_hash != latest.hash())
-            || is_of_second_cluster(latest, &config, cx.cluster.me)
+            || is_second_cluster_config(latest, &config, cx.cluster.me)
         {
             let epoch = config.epoch;
             cx.out.event(Event::RingFork { epoch });
             return;
         }
         if let Err(error) = config.check_version() {
-            return stop_serving(cx, &error);
+            return halt_on_unreadable_config(cx, &error);
         }
-        if let Err(error) = cx.cluster.check_readable(&config) {
-            return stop_serving(cx, &error);
+        if let Err(error) = cx.cluster.check_config_decodable(&config) {
+            return halt_on_unreadable_config(cx, &error);
         }
         // One batch: a crash must not separate the configuration from the state changes that it causes.
         let mut writes = vec![
-            cx.cluster.known_members_write(&config),
-            Write::meta(META_CONFIG_KEY, config.to_bytes().into()),
+            cx.cluster.known_members_store_write(&config),
+            Write::put_meta(META_CONFIG_KEY, config.to_bytes().into()),
         ];
         if config.version > ours.version {
             // A node that is behind may already have confirmed a later version.
-            writes.extend(store_directory_version(
+            writes.extend(store_data_dir_version(
                 config.version.max(self.directory_version),
             ));
         }
         writes.extend(mark_left_ring_if_leaving(cx, &config));
-        writes.extend(directory.prepare_declared_loss(cx, &config));
-        let adopt = Continuation::AdoptConfig(Arc::new(config));
+        writes.extend(directory.writes_for_declared_loss(cx, &config));
+        let adopt = AfterPersistAction::AdoptConfig(Arc::new(config));
         cx.out.persist(writes, adopt);
     }
 
@@ -245,7 +249,7 @@ impl Agreement {
         mut config: ClusterConfig,
     ) {
         // Keep the accepted value's access revocations: the lost majority may have chosen that value.
-        if let Some(value) = self.voting.accepted()
+        if let Some(value) = self.voting.accepted_value()
             && let Ok(accepted) = ClusterConfig::from_bytes(value)
         {
             config.access = accepted.access;
@@ -284,7 +288,7 @@ impl Agreement {
             );
             Response::Error(ErrorBody::new(ErrorCode::Conflict, message))
         } else if let Some(next) = operator.follow_up.take() {
-            return self.propose_for(cx, operator, &next, deadline);
+            return self.propose_for_operator(cx, operator, &next, deadline);
         } else {
             Response::RingChange(Box::new(status(cx)))
         };
@@ -306,11 +310,11 @@ impl Agreement {
             }
             return true;
         }
-        if let Some(value) = self.voting.orphaned_value(cx)
+        if let Some(value) = self.voting.overdue_accepted_value(cx)
             && let Ok(config) = ClusterConfig::from_bytes(value)
             && config.epoch.get() == cx.cluster.config.epoch.get() + 1
         {
-            self.voting.defer_orphan(cx);
+            self.voting.defer_reproposal(cx);
             self.propose(cx, &config, None);
         }
         false
@@ -333,8 +337,8 @@ impl Agreement {
         }
         self.directory_version = self.directory_version.max(version);
         let message = RingMessage::Confirmed;
-        let confirm = Continuation::Send(from, Box::new(Message::Ring { id, message }));
-        let writes = store_directory_version(self.directory_version);
+        let confirm = AfterPersistAction::Send(from, Box::new(Message::Ring { id, message }));
+        let writes = store_data_dir_version(self.directory_version);
         cx.out.persist(writes.into_iter().collect(), confirm);
     }
 }
@@ -352,7 +356,7 @@ fn may_vote(cx: &Cx<'_>, directory: &DirectoryState, epoch: RingEpoch) -> bool {
 /// True if `value` may follow the current configuration. An unreadable one would stop every node.
 fn is_valid_successor(cx: &Cx<'_>, epoch: RingEpoch, value: &[u8]) -> bool {
     ClusterConfig::from_bytes(value).is_ok_and(|config| {
-        cx.cluster.check_readable(&config).is_ok()
+        cx.cluster.check_config_decodable(&config).is_ok()
             && config.epoch == epoch
             && config.previous_hash == cx.cluster.config.hash()
     })
@@ -370,14 +374,14 @@ fn broadcast_decision(cx: &mut Cx<'_>, config: &ClusterConfig) {
 }
 
 /// Decodes a configuration that the members have chosen. If that fails, the node stops.
-fn decode_chosen(cx: &mut Cx<'_>, bytes: &[u8]) -> Option<ClusterConfig> {
+fn decode_chosen_config(cx: &mut Cx<'_>, bytes: &[u8]) -> Option<ClusterConfig> {
     ClusterConfig::from_bytes(bytes)
-        .map_err(|error| stop_serving(cx, &error))
+        .map_err(|error| halt_on_unreadable_config(cx, &error))
         .ok()
 }
 
 /// Stops a node that cannot read the configuration. With its previous one, it would miss revocations.
-fn stop_serving(cx: &mut Cx<'_>, error: &dyn std::error::Error) {
+fn halt_on_unreadable_config(cx: &mut Cx<'_>, error: &dyn std::error::Error) {
     cx.out
         .emit_urgent(InternalEvent::UnreadableConfig(error.to_string()));
 }

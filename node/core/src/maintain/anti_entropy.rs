@@ -13,18 +13,18 @@
 //!
 //! - `shared_ranges` determines the pairs and the token ranges that they share.
 //! - `session` runs a comparison on the initiator; `peer_requests` and `responses` are the peer's side.
-//! - `merkle` maintains the trees, and `scan` builds and audits them.
+//! - `merkle` maintains the trees, and `background_scan` builds and audits them.
 //! - `scrub` uses the same scan to detect corrupt records.
 
-mod dropped_buckets;
-mod merger;
+mod background_scan;
+mod dropped_bucket_deletion;
 pub mod merkle;
+mod pause_during_rebuild;
 mod peer_requests;
-mod rebuild_monitor;
+mod pending_request;
 mod record_exchange;
-mod request;
+mod record_merger;
 mod responses;
-mod scan;
 pub(crate) mod scrub;
 mod session;
 mod shared_ranges;
@@ -44,9 +44,9 @@ use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 
 use self::{
-    dropped_buckets::{BucketDeleter, DELETE_TASK_ID},
-    merkle::{collection_sections::Sections, forest::MerkleForest},
-    rebuild_monitor::RebuildMonitor,
+    dropped_bucket_deletion::{BucketDeleter, DELETE_TASK_ID},
+    merkle::{collection_section_hashes::Sections, forest::MerkleForest},
+    pause_during_rebuild::RebuildMonitor,
     responses::PendingResponse,
     scrub::{REREAD_TASK_ID, Scrub},
     session::{Session, SessionStatus},
@@ -55,14 +55,14 @@ use self::{
 };
 use crate::{
     cluster::Cluster,
-    effect::event::Event,
+    effect::observability_event::Event,
     maintain::expiry::Expiry,
     message::{
         RpcId,
         anti_entropy::{AskRoots, TreeMessage, TreeReadiness},
     },
     replica::{JobResult, Rejection, merkle_hash::RecordHasher},
-    runtime::{context::Cx, resend::ResendTimer},
+    runtime::{context::Cx, resend_timer::ResendTimer},
     storage::{IoId, RecordKey, ScanResult},
 };
 
@@ -78,11 +78,11 @@ const RETRY_MIN: Duration = Duration::from_millis(500);
 const RETRY_MAX: Duration = Duration::from_secs(512);
 /// Comparing a large leaf by subranges reads all of it on both nodes, and a busy leaf nearly always differs.
 /// The leaf is therefore skipped afterwards, for this multiple of the read time.
-const BACKOFF_FACTOR: u32 = 20;
+const LARGE_LEAF_BACKOFF_FACTOR: u32 = 20;
 
 /// The state of anti-entropy with one peer, for the buckets with one replica count (placement).
 #[derive(Debug)]
-struct PairState {
+struct PeerSyncState {
     next_session_at: Instant,
     /// The pause after a failed comparison.
     backoff: ResendTimer,
@@ -104,7 +104,7 @@ pub(crate) struct AntiEntropy {
     pub(crate) sections: Sections,
     pub(crate) rebuild: RebuildMonitor,
     shared_ranges: SharedRanges,
-    pairs: BTreeMap<PairKey, PairState>,
+    pairs: BTreeMap<PairKey, PeerSyncState>,
     sessions: BTreeMap<u64, Session>,
     responses: BTreeMap<u64, PendingResponse>,
     next_task: u64,
@@ -133,9 +133,9 @@ impl AntiEntropy {
             &cluster.context_key,
             cluster.me,
             process_id,
-            cluster.tree_depth(),
+            cluster.merkle_tree_depth(),
         );
-        forest.move_audit_to(scrub.next_token());
+        forest.set_audit_position(scrub.next_token());
         Self {
             forest,
             sections: Sections::new(
@@ -164,8 +164,8 @@ impl AntiEntropy {
     }
 
     /// Updates which peers this node compares Merkle trees with, after a change of the ring or the buckets.
-    fn refresh_pairs(&mut self, cx: &mut Cx<'_>) {
-        let placements = cx.cluster.catalogue.placements();
+    fn refresh_sync_peers(&mut self, cx: &mut Cx<'_>) {
+        let placements = cx.cluster.catalogue.distinct_placements();
         if !self.shared_ranges.refresh(
             &cx.cluster.ring,
             self.forest.depth(),
@@ -175,9 +175,9 @@ impl AntiEntropy {
             return;
         }
         let mut before = std::mem::take(&mut self.pairs);
-        let keys: Vec<PairKey> = self.shared_ranges.pairs().collect();
+        let keys: Vec<PairKey> = self.shared_ranges.peer_placement_pairs().collect();
         for key in keys {
-            let pair = before.remove(&key).unwrap_or_else(|| PairState {
+            let pair = before.remove(&key).unwrap_or_else(|| PeerSyncState {
                 next_session_at: cx.now.mono + cx.jitter(Duration::from_secs(1)),
                 backoff: ResendTimer::new(RETRY_MIN).with_max_pause(RETRY_MAX),
                 in_sync_at: None,
@@ -206,8 +206,8 @@ impl AntiEntropy {
     fn tick(&mut self, cx: &mut Cx<'_>) {
         let now = cx.now.mono;
         self.next_tick = now + TICK;
-        self.refresh_pairs(cx);
-        self.scrub.save_if_due(cx);
+        self.refresh_sync_peers(cx);
+        self.scrub.save_checkpoint_if_due(cx);
         let started = cx.cluster.started_at;
         let led = self
             .pairs
@@ -221,7 +221,7 @@ impl AntiEntropy {
         if !self.forest.is_built() {
             return;
         }
-        if self.rebuild.is_progressing(cx) {
+        if self.rebuild.is_rebuild_progressing(cx) {
             return self.sessions.clear();
         }
         self.sessions
@@ -266,11 +266,11 @@ impl AntiEntropy {
     }
 
     fn advance_session(&mut self, cx: &mut Cx<'_>, id: u64) {
-        self.with_session(cx, id, Session::advance);
+        self.run_session_step(cx, id, Session::advance);
     }
 
     /// Runs one step of a comparison session with a peer, and removes the session if it has ended.
-    fn with_session(
+    fn run_session_step(
         &mut self,
         cx: &mut Cx<'_>,
         id: u64,
@@ -300,7 +300,7 @@ impl AntiEntropy {
     }
 
     /// Returns the usual time between two comparisons of a pair.
-    fn interval(&self, cx: &Cx<'_>) -> Duration {
+    fn comparison_interval(&self, cx: &Cx<'_>) -> Duration {
         let partners: BTreeSet<NodeId> = self.pairs.keys().map(|(peer, _)| *peer).collect();
         let partners = u32::try_from(partners.len()).unwrap_or(u32::MAX);
         cx.limits.anti_entropy_interval * partners.max(PARTNERS_PER_INTERVAL)
@@ -309,18 +309,18 @@ impl AntiEntropy {
 
     fn on_session_ended(&mut self, cx: &mut Cx<'_>, session: &Session, outcome: SessionStatus) {
         let now = cx.now.mono;
-        let interval = self.interval(cx);
+        let interval = self.comparison_interval(cx);
         let jitter = cx.jitter(interval / 2);
         let Some(pair) = self.pairs.get_mut(&(session.peer, session.placement)) else {
             return;
         };
         let stats = session.stats;
-        if !session.subrangeed_leaves.is_empty() {
+        if !session.large_leaves.is_empty() {
             let (leaves, until) = pair
                 .backed_off_leaves
                 .get_or_insert_with(|| (BTreeSet::new(), now));
-            leaves.extend(&session.subrangeed_leaves);
-            *until = now.max(*until) + session.read_time * BACKOFF_FACTOR;
+            leaves.extend(&session.large_leaves);
+            *until = now.max(*until) + session.read_time * LARGE_LEAF_BACKOFF_FACTOR;
         }
         pair.moved_keys += stats.moved_keys;
         pair.moved_bytes += stats.moved_bytes;
@@ -374,7 +374,7 @@ impl AntiEntropy {
         id: RpcId,
         message: TreeMessage,
     ) {
-        self.refresh_pairs(cx);
+        self.refresh_sync_peers(cx);
         match message {
             TreeMessage::CompareHashes { .. } => self.on_hash_request(cx, from, id, &message),
             // Another ring epoch may use another tree depth, and so number the leaves differently.
@@ -404,7 +404,7 @@ impl AntiEntropy {
             | TreeMessage::Pushed { .. } => {
                 let found = self.sessions.values().find(|s| s.expects_reply(from, id));
                 if let Some(session) = found.map(Session::id) {
-                    self.with_session(cx, session, |session, cx, trees| {
+                    self.run_session_step(cx, session, |session, cx, trees| {
                         session.on_reply(cx, trees, id, message)
                     });
                 }
@@ -441,7 +441,7 @@ impl AntiEntropy {
             response.on_job_done(record_key, done, gc_epoch);
             self.advance_response(cx, task);
         } else {
-            self.with_session(cx, task, |session, _, _| {
+            self.run_session_step(cx, task, |session, _, _| {
                 session.on_job_done(record_key, &done, gc_epoch);
                 SessionStatus::InProgress
             });
@@ -458,12 +458,12 @@ impl AntiEntropy {
         items: ScanResult<'_>,
         more: bool,
     ) {
-        if self.bucket_deleter.is_waiting_for(io_id) {
+        if self.bucket_deleter.is_waiting_for_scan(io_id) {
             return self
                 .bucket_deleter
                 .on_page_scanned(cx, &mut self.forest, items, more);
         }
-        if self.forest.is_waiting_for(io_id) {
+        if self.forest.is_waiting_for_scan(io_id) {
             return self.on_tree_scan_page(cx, expiry, recovering, io_id, items, more);
         }
         let mut trees = TreeContext {
@@ -558,14 +558,14 @@ impl AntiEntropy {
     }
 
     /// Returns the name, current size and limit of each of anti-entropy's in-memory structures.
-    pub(crate) fn usage(&self) -> Vec<(&'static str, usize, usize)> {
+    pub(crate) fn sizes_and_limits(&self) -> Vec<(&'static str, usize, usize)> {
         vec![
             ("tree_sessions", self.sessions.len(), 2 * SESSIONS_MAX),
             ("tree_answers", self.responses.len(), PENDING_RESPONSES_MAX),
             (
                 "tree_doubts",
-                self.forest.rescan_count(),
-                self.forest.depth().leaves() as usize,
+                self.forest.leaves_to_rescan_count(),
+                self.forest.depth().leaf_count() as usize,
             ),
         ]
     }
@@ -583,7 +583,7 @@ impl AntiEntropy {
         cluster: &Cluster,
         objects: &[(Bytes, Bytes)],
     ) -> Option<String> {
-        self.is_ready()
+        self.are_trees_built()
             .then(|| {
                 self.forest.find_mismatch(
                     &cluster.context_key,
@@ -608,7 +608,7 @@ impl AntiEntropy {
             &cluster.context_key,
             cluster.me,
             process_id,
-            cluster.tree_depth(),
+            cluster.merkle_tree_depth(),
         );
         next.restore_hash_page(&Ok(stored), false, &cluster.catalogue);
         next.is_built()
@@ -624,7 +624,7 @@ impl AntiEntropy {
     }
 
     /// True if the Merkle trees cover all stored records.
-    pub(crate) fn is_ready(&self) -> bool {
+    pub(crate) fn are_trees_built(&self) -> bool {
         self.forest.is_up_to_date()
     }
 }

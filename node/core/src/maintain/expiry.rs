@@ -1,7 +1,7 @@
 //! Removes expired values, and finds other records that are due for cleanup: old tombstones, long
 //! version vectors and counters to compact.
 //!
-//! To avoid scanning all records, each owner maintains a [table of due work](crate::storage::due_work),
+//! To avoid scanning all records, each owner maintains a [table of due work](crate::storage::expiry_gc_schedule),
 //! ordered by time and updated in the same batch as the record. Workers read the rows that are due and
 //! then check the record itself, so stale rows are harmless. A row is deleted by the write that does
 //! its work, so a restart loses nothing.
@@ -11,12 +11,12 @@
 //! value as a new write. Only strong keys require a Paxos round. The other kinds of cleanup are passed
 //! to [`gc`].
 //!
-//! The table can become wrong only through corruption. After a known data loss, `backfill` adds the
+//! The table can become wrong only through corruption. After a known data loss, `due_work_backfill` adds the
 //! missing rows and a *sweep* deletes stale ones. The scrub does the same for silent corruption.
 
-mod backfill;
-mod cursor;
-mod rules;
+mod cleanup_rules;
+mod due_work_backfill;
+mod due_work_cursor;
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -29,35 +29,35 @@ use quorate_gossip::Instant;
 use quorate_wire::Limit;
 
 use self::{
-    backfill::{Backfill, PAGE_BYTES},
-    cursor::DueCursor,
-    rules::{due_horizon, is_responsible, is_strong, pending_maintenance},
+    cleanup_rules::{due_cutoff_second, is_responsible, is_strong_key, pending_maintenance},
+    due_work_backfill::{Backfill, PAGE_BYTES},
+    due_work_cursor::DueCursor,
 };
 use super::gc::{self, queue::GcQueue};
 use crate::{
-    effect::notice::InternalEvent,
+    effect::internal_message::InternalEvent,
     model::key::successor,
     replica::{Caller, Job, JobResult, LocalRecord, RecordChange, RecordWrite, Rejection},
     runtime::{
+        background_throttle::BackgroundJob,
         context::Cx,
-        derived_tables::{BACKOFF, DerivedTable, MaintenanceStep, Trigger},
-        governor::BackgroundJob,
+        derived_tables::{BACKOFF, DerivedTable, MaintenanceStep, MaintenanceTrigger},
     },
     storage::{
         RecordKey, ScanBounds, Table, Write,
-        due_work::{self, DueKind, DueWork},
-        gap::RecordLoss,
+        expiry_gc_schedule::{self, DueWork, DueWorkKind},
+        lost_range::RecordLoss,
     },
 };
 
 /// A scan stops after skipping about this many of the storage engine's deletion markers.
-const DELETION_MARKERS_MAX: usize = 16_384;
+const SKIPPED_ENGINE_DELETES_MAX: usize = 16_384;
 /// How often an idle task checks whether work is due. The check does not read the store.
 const TICK: Duration = Duration::from_secs(1);
 /// The pause before an expiry is tried again.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// How long a step waits for the Paxos rounds that expire its strong keys.
-const PROPOSALS_WAIT: Duration = Duration::from_secs(1);
+const STRONG_EXPIRY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Work is *overdue* this many seconds after it has become due.
 const OVERDUE_SECONDS: u64 = 20;
 /// Maximum number of pages in flight while expiry is overdue. A bulk load writes as much concurrently, and
@@ -70,7 +70,7 @@ const ROWS_TO_VERIFY_MAX: usize = 4_096;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum ExpiryTask {
     /// Processes the rows of this kind that are due.
-    ProcessDue(DueKind),
+    ProcessDue(DueWorkKind),
     Sweep,
     Backfill,
     /// Restores the due-work row of an overdue record that the scrub has found, if the row is missing.
@@ -104,7 +104,7 @@ struct ExpiryStep {
 /// The table of due work, and its workers.
 #[derive(Debug)]
 pub(crate) struct Expiry {
-    /// In the order of [`DueKind::ALL`].
+    /// In the order of [`DueWorkKind::ALL`].
     cursors: [DueCursor; 3],
     /// When each task may take its next step.
     schedule: LiteMap<ExpiryTask, Instant>,
@@ -134,7 +134,7 @@ impl DerivedTable for Expiry {
         for state in write.possible_prior_states() {
             for old in pending_maintenance(cx.cluster, write.key, state) {
                 if !new.contains(&old) && deleted.insert(old) {
-                    batch.push(due_work::delete(old.row_key(write.key)));
+                    batch.push(expiry_gc_schedule::delete_row(old.row_key(write.key)));
                 }
             }
         }
@@ -143,7 +143,10 @@ impl DerivedTable for Expiry {
             if let Some(step) = &mut self.step {
                 step.stale_rows.remove(&row);
             }
-            batch.push(due_work::put(row, write.new.bytes().map_or(0, Bytes::len)));
+            batch.push(expiry_gc_schedule::put_row(
+                row,
+                write.new.encoded_bytes().map_or(0, Bytes::len),
+            ));
         }
     }
 
@@ -182,7 +185,7 @@ impl DerivedTable for Expiry {
     fn maintain(
         &mut self,
         cx: &mut Cx<'_>,
-        trigger: Trigger<'_>,
+        trigger: MaintenanceTrigger<'_>,
         _busy: Duration,
     ) -> MaintenanceStep {
         let Some(mut step) = self.step.take() else {
@@ -190,7 +193,7 @@ impl DerivedTable for Expiry {
         };
         let next = match (trigger, step.task) {
             (
-                Trigger::Scanned {
+                MaintenanceTrigger::Scanned {
                     page: Ok(page),
                     more,
                 },
@@ -199,21 +202,28 @@ impl DerivedTable for Expiry {
                 ExpiryTask::ProcessDue(kind) => {
                     self.process_due_page(cx, &mut step, kind, page, more)
                 }
-                ExpiryTask::Sweep => self.sweep_page(cx, &mut step, page, more),
+                ExpiryTask::Sweep => self.check_page_for_stale_rows(cx, &mut step, page, more),
                 ExpiryTask::Backfill => self.backfill.on_page(cx, page, more),
-                ExpiryTask::VerifyRow => self.add_row_if_missing(&mut step, page),
+                ExpiryTask::VerifyRow => self.add_due_row_if_missing(&mut step, page),
             },
-            (Trigger::Due, ExpiryTask::ProcessDue(_) | ExpiryTask::Sweep) => {
-                step.wait_or_end(cx.now.mono)
+            (MaintenanceTrigger::Due, ExpiryTask::ProcessDue(_) | ExpiryTask::Sweep) => {
+                step.end_step_if_jobs_done(cx.now.mono)
             }
             // A later page has failed. The next step reads it again.
-            (Trigger::Scanned { .. }, _) if step.pages > 0 => step.wait_or_end(cx.now.mono),
-            (Trigger::Written, _) => {
+            (MaintenanceTrigger::Scanned { .. }, _) if step.pages > 0 => {
+                step.end_step_if_jobs_done(cx.now.mono)
+            }
+            (MaintenanceTrigger::Written, _) => {
                 self.end_step(cx, &step);
                 return MaintenanceStep::Wait(Duration::ZERO);
             }
             // A page is corrupt, its read was abandoned, or the disk is full.
-            (Trigger::Scanned { .. } | Trigger::Due | Trigger::Rejected, task) => {
+            (
+                MaintenanceTrigger::Scanned { .. }
+                | MaintenanceTrigger::Due
+                | MaintenanceTrigger::Rejected,
+                task,
+            ) => {
                 self.schedule.insert(task, cx.now.mono + BACKOFF);
                 return MaintenanceStep::Wait(Duration::ZERO);
             }
@@ -224,9 +234,9 @@ impl DerivedTable for Expiry {
 }
 
 impl Expiry {
-    /// `built` is the stored value of [`due_work::META_BUILT_KEY`].
+    /// `built` is the stored value of [`expiry_gc_schedule::META_BUILD_STATE_KEY`].
     pub(crate) fn new(built: Option<&Bytes>, now: Instant) -> Self {
-        let tasks = DueKind::ALL.map(ExpiryTask::ProcessDue).into_iter();
+        let tasks = DueWorkKind::ALL.map(ExpiryTask::ProcessDue).into_iter();
         let tasks = tasks.chain([
             ExpiryTask::Sweep,
             ExpiryTask::Backfill,
@@ -234,10 +244,10 @@ impl Expiry {
         ]);
         // A new process sweeps only the tombstones, to count them.
         let from = DueWork {
-            kind: DueKind::Tombstone,
+            kind: DueWorkKind::Tombstone,
             unix_second: 0,
         }
-        .prefix();
+        .row_key_prefix();
         Self {
             cursors: <_>::default(),
             schedule: tasks.map(|task| (task, now + TICK)).collect(),
@@ -255,23 +265,32 @@ impl Expiry {
     }
 
     /// Returns about how many deleted keys this node stores.
-    pub(crate) const fn tombstones(&self) -> u64 {
+    pub(crate) const fn tombstone_count(&self) -> u64 {
         self.tombstones
     }
 
     /// True while a pass removes expired values.
     pub(crate) const fn is_expiring(&self) -> bool {
-        self.cursors[DueKind::Expiry as usize].remaining.is_some()
+        self.cursors[DueWorkKind::Expiry as usize]
+            .remaining
+            .is_some()
     }
 
     /// Checks a record that the scrub has read. If its cleanup is overdue, its due-work row may be missing.
-    pub(crate) fn audit_record(&mut self, cx: &Cx<'_>, key: &RecordKey, local_state: &LocalRecord) {
+    pub(crate) fn check_overdue_cleanup(
+        &mut self,
+        cx: &Cx<'_>,
+        key: &RecordKey,
+        local_state: &LocalRecord,
+    ) {
         for work in pending_maintenance(cx.cluster, key, local_state) {
-            if (work.kind == DueKind::Compaction || is_overdue(cx, work))
+            if (work.kind == DueWorkKind::Compaction || is_overdue(cx, work))
                 && self.rows_to_verify.len() < ROWS_TO_VERIFY_MAX
             {
-                self.rows_to_verify
-                    .push_back((work.row_key(key), local_state.bytes().map_or(0, Bytes::len)));
+                self.rows_to_verify.push_back((
+                    work.row_key(key),
+                    local_state.encoded_bytes().map_or(0, Bytes::len),
+                ));
             }
         }
     }
@@ -311,39 +330,40 @@ impl Expiry {
             | JobResult::Rejected(_)
             | JobResult::Coordinated { .. }
             | JobResult::GcStarted(_)
-            | JobResult::Strong(_) => return self.retry(cx, work),
+            | JobResult::Strong(_) => return self.retry_row_later(cx, work),
         };
         if !pending_maintenance(cx.cluster, key, &local_state).contains(&work) {
             // An in-flight write may have added the row. Later writes remove it from `stale_rows`.
             if cx.replica.has_write_in_flight(key) {
-                return self.retry(cx, work);
+                return self.retry_row_later(cx, work);
             }
             step.stale_rows.insert(work.row_key(key));
             return;
         }
         match step.task {
-            ExpiryTask::ProcessDue(DueKind::Expiry) if is_strong(cx.cluster, key) => {
+            ExpiryTask::ProcessDue(DueWorkKind::Expiry) if is_strong_key(cx.cluster, key) => {
                 step.awaiting_paxos.insert(key.clone());
-                cx.out.emit(InternalEvent::NeedsPaxosRound(key.clone()));
+                cx.out
+                    .emit_internal(InternalEvent::NeedsPaxosRound(key.clone()));
             }
-            ExpiryTask::ProcessDue(DueKind::Compaction | DueKind::Tombstone) => {
+            ExpiryTask::ProcessDue(DueWorkKind::Compaction | DueWorkKind::Tombstone) => {
                 if let Some(proposal) = local_state
                     .version_set()
-                    .and_then(|state| gc::proposal(cx, key, state))
+                    .and_then(|state| gc::gc_action_to_propose(cx, key, state))
                 {
                     candidates.enqueue(key.clone(), proposal);
                 }
                 // Check the row again later, because an owner may vote against the GC round.
-                self.retry(cx, work);
+                self.retry_row_later(cx, work);
             }
-            ExpiryTask::ProcessDue(DueKind::Expiry)
+            ExpiryTask::ProcessDue(DueWorkKind::Expiry)
             | ExpiryTask::Sweep
             | ExpiryTask::Backfill
             | ExpiryTask::VerifyRow => {}
         }
     }
 
-    const fn cursor(&mut self, kind: DueKind) -> &mut DueCursor {
+    const fn cursor(&mut self, kind: DueWorkKind) -> &mut DueCursor {
         &mut self.cursors[kind as usize]
     }
 
@@ -354,18 +374,18 @@ impl Expiry {
     }
 
     /// Makes a later pass read a row again, if it is still there.
-    fn retry(&mut self, cx: &Cx<'_>, work: DueWork) {
-        let pause = if work.kind == DueKind::Expiry {
+    fn retry_row_later(&mut self, cx: &Cx<'_>, work: DueWork) {
+        let pause = if work.kind == DueWorkKind::Expiry {
             RETRY_DELAY
         } else {
             Duration::ZERO
         };
         self.cursor(work.kind)
-            .retry(work.unix_second, cx.now.mono, pause);
+            .schedule_rewind(work.unix_second, cx.now.mono, pause);
     }
 
     fn count_tombstone(&mut self, work: DueWork, key: &RecordKey, change: i64) {
-        if work.kind != DueKind::Tombstone {
+        if work.kind != DueWorkKind::Tombstone {
             return;
         }
         self.tombstones = self.tombstones.saturating_add_signed(change);
@@ -386,7 +406,7 @@ impl Expiry {
                 return MaintenanceStep::Wait(at.since(now));
             }
             self.schedule.insert(task, now + TICK);
-            if let Some(command) = self.first_command(cx, task) {
+            if let Some(command) = self.first_store_command(cx, task) {
                 self.step = Some(ExpiryStep {
                     task,
                     started_at: now,
@@ -404,9 +424,9 @@ impl Expiry {
     }
 
     /// Returns the store command with which a task's next step begins. `None` if it has no work.
-    fn first_command(&mut self, cx: &Cx<'_>, task: ExpiryTask) -> Option<MaintenanceStep> {
+    fn first_store_command(&mut self, cx: &Cx<'_>, task: ExpiryTask) -> Option<MaintenanceStep> {
         let (start, end) = match task {
-            ExpiryTask::ProcessDue(DueKind::Compaction | DueKind::Tombstone)
+            ExpiryTask::ProcessDue(DueWorkKind::Compaction | DueWorkKind::Tombstone)
                 if !self.gc_has_capacity =>
             {
                 return None;
@@ -414,7 +434,7 @@ impl Expiry {
             ExpiryTask::ProcessDue(kind) => {
                 let range =
                     self.cursor(kind)
-                        .next_range(kind, due_horizon(cx, kind), cx.now.mono)?;
+                        .next_range(kind, due_cutoff_second(cx, kind), cx.now.mono)?;
                 (range.start, range.end)
             }
             ExpiryTask::Sweep => {
@@ -430,8 +450,9 @@ impl Expiry {
                 .map(|(row, _)| (row.clone(), successor(row)))?,
         };
         let bounds = ScanBounds {
-            delete_markers_max: (task != ExpiryTask::VerifyRow).then_some(DELETION_MARKERS_MAX),
-            ..ScanBounds::new(start, end, cx.limits.keys_per_slice(), PAGE_BYTES)
+            delete_markers_max: (task != ExpiryTask::VerifyRow)
+                .then_some(SKIPPED_ENGINE_DELETES_MAX),
+            ..ScanBounds::new(start, end, cx.limits.keys_per_job_group(), PAGE_BYTES)
         };
         Some(MaintenanceStep::Scan(Table::DueWork, bounds))
     }
@@ -441,33 +462,33 @@ impl Expiry {
         &mut self,
         cx: &mut Cx<'_>,
         step: &mut ExpiryStep,
-        kind: DueKind,
+        kind: DueWorkKind,
         page: &[(Bytes, Bytes)],
         more: bool,
     ) -> MaintenanceStep {
-        let horizon = due_horizon(cx, kind);
+        let horizon = due_cutoff_second(cx, kind);
         let before_ms = cx.time_lower_bound_ms().unwrap_or(0);
-        let (rows, mut next) = parse_page(page, more);
+        let (rows, mut next) = parse_due_work_page(page, more);
         let is_late = |(work, key): &(DueWork, RecordKey)| {
-            is_overdue(cx, *work) && !is_strong(cx.cluster, key)
+            is_overdue(cx, *work) && !is_strong_key(cx.cluster, key)
         };
-        let is_behind = kind == DueKind::Expiry && rows.iter().all(is_late);
-        cx.batch_jobs(|cx| {
+        let is_behind = kind == DueWorkKind::Expiry && rows.iter().all(is_late);
+        cx.batch_replica_jobs(|cx| {
             for (work, key) in rows {
                 if horizon <= work.unix_second {
                     self.cursor(kind).rewind_to(work.unix_second);
                     next = None;
                     break;
                 }
-                let needs_paxos = kind == DueKind::Expiry && is_strong(cx.cluster, &key);
+                let needs_paxos = kind == DueWorkKind::Expiry && is_strong_key(cx.cluster, &key);
                 if needs_paxos {
                     // Check the row again later, because the Paxos round or its proposer may fail.
-                    self.retry(cx, work);
+                    self.retry_row_later(cx, work);
                 }
                 if is_responsible(cx.cluster, kind, &key) {
-                    step.submit(cx, work, &key, Job::Read);
-                    if kind == DueKind::Expiry && !needs_paxos {
-                        step.submit(cx, work, &key, Job::Expire { before_ms });
+                    step.submit_row_job(cx, work, &key, Job::Read);
+                    if kind == DueWorkKind::Expiry && !needs_paxos {
+                        step.submit_row_job(cx, work, &key, Job::Expire { before_ms });
                     }
                 }
             }
@@ -481,29 +502,30 @@ impl Expiry {
             && self.is_expiring()
             && step.pages < OVERDUE_PAGES_MAX
             && step.pending_jobs < cx.limits.replica_keys_max / 8
-            && let Some(scan) = self.first_command(cx, step.task)
+            && let Some(scan) = self.first_store_command(cx, step.task)
         {
             return scan;
         }
-        step.wait_or_end(cx.now.mono)
+        step.end_step_if_jobs_done(cx.now.mono)
     }
 
     /// Reads the records of a page's past-due or unowned rows, to find out whether the rows are stale.
-    fn sweep_page(
+    fn check_page_for_stale_rows(
         &mut self,
         cx: &mut Cx<'_>,
         step: &mut ExpiryStep,
         page: &[(Bytes, Bytes)],
         more: bool,
     ) -> MaintenanceStep {
-        let (rows, next) = parse_page(page, more);
+        let (rows, next) = parse_due_work_page(page, more);
         let mut tombstones = self.sweep.take().map_or(0, |sweep| sweep.tombstones);
-        cx.batch_jobs(|cx| {
+        cx.batch_replica_jobs(|cx| {
             for (work, key) in rows {
-                tombstones += u64::from(work.kind == DueKind::Tombstone);
-                if work.unix_second < due_horizon(cx, work.kind) || !cx.cluster.is_owned_here(&key)
+                tombstones += u64::from(work.kind == DueWorkKind::Tombstone);
+                if work.unix_second < due_cutoff_second(cx, work.kind)
+                    || !cx.cluster.is_owned_here(&key)
                 {
-                    step.submit(cx, work, &key, Job::Read);
+                    step.submit_row_job(cx, work, &key, Job::Read);
                 }
             }
         });
@@ -511,10 +533,10 @@ impl Expiry {
             Some(from) => self.sweep = Some(StaleRowSweep { from, tombstones }),
             None => self.tombstones = tombstones,
         }
-        step.wait_or_end(cx.now.mono)
+        step.end_step_if_jobs_done(cx.now.mono)
     }
 
-    fn add_row_if_missing(
+    fn add_due_row_if_missing(
         &mut self,
         step: &mut ExpiryStep,
         page: &[(Bytes, Bytes)],
@@ -523,8 +545,9 @@ impl Expiry {
         if let Some((row, record_bytes)) =
             self.rows_to_verify.pop_front().filter(|_| page.is_empty())
         {
-            step.rows.extend(DueWork::parse(&row).map(|(work, _)| work));
-            batch.push(due_work::put(row, record_bytes));
+            step.rows
+                .extend(DueWork::parse_row_key(&row).map(|(work, _)| work));
+            batch.push(expiry_gc_schedule::put_row(row, record_bytes));
         }
         MaintenanceStep::Write(batch)
     }
@@ -537,14 +560,16 @@ impl Expiry {
         if let (ExpiryTask::VerifyRow, Some(added)) = (step.task, step.rows.first()) {
             self.cursor(added.kind).rewind_to(added.unix_second);
         }
-        for (work, key) in step.stale_rows.iter().filter_map(DueWork::parse) {
+        for (work, key) in step.stale_rows.iter().filter_map(DueWork::parse_row_key) {
             self.count_tombstone(work, &key, -1);
         }
         let took = cx.now.mono.since(step.started_at);
         let governed = cx.governor.pause_after_step(BackgroundJob::Expiry, took);
         let is_late = step.rows.first().is_some_and(|work| is_overdue(cx, *work));
         let pause = match step.task {
-            ExpiryTask::ProcessDue(DueKind::Expiry) if !self.is_expiring() || step.is_disk_full => {
+            ExpiryTask::ProcessDue(DueWorkKind::Expiry)
+                if !self.is_expiring() || step.is_disk_full =>
+            {
                 TICK
             }
             // Each GC round costs a disk sync on all members, so let candidates accumulate first.
@@ -552,7 +577,7 @@ impl Expiry {
                 cx.limits.gc_interval
             }
             // Overdue expiry is not throttled: it must keep up with clients' writes under any load.
-            ExpiryTask::ProcessDue(DueKind::Expiry) if is_late => Duration::ZERO,
+            ExpiryTask::ProcessDue(DueWorkKind::Expiry) if is_late => Duration::ZERO,
             ExpiryTask::ProcessDue(_) => governed.min(took * 3),
             ExpiryTask::Sweep | ExpiryTask::Backfill | ExpiryTask::VerifyRow => {
                 governed.max(took.min(TICK))
@@ -563,34 +588,39 @@ impl Expiry {
 }
 
 impl ExpiryStep {
-    fn submit(&mut self, cx: &mut Cx<'_>, work: DueWork, key: &RecordKey, job: Job) {
-        cx.submit_for(Caller::Expiry(self.rows.len()), key, job);
+    fn submit_row_job(&mut self, cx: &mut Cx<'_>, work: DueWork, key: &RecordKey, job: Job) {
+        cx.submit_job_for(Caller::Expiry(self.rows.len()), key, job);
         self.rows.push(work);
         self.pending_jobs += 1;
     }
 
     /// Waits for the jobs and Paxos rounds, and then deletes the stale rows.
-    fn wait_or_end(&self, now: Instant) -> MaintenanceStep {
+    fn end_step_if_jobs_done(&self, now: Instant) -> MaintenanceStep {
         let took = now.since(self.started_at);
-        if self.pending_jobs > 0 || (!self.awaiting_paxos.is_empty() && took < PROPOSALS_WAIT) {
+        if self.pending_jobs > 0
+            || (!self.awaiting_paxos.is_empty() && took < STRONG_EXPIRY_TIMEOUT)
+        {
             return MaintenanceStep::Wait((took / 4).clamp(Duration::from_millis(1), TICK));
         }
         MaintenanceStep::Write(
             self.stale_rows
                 .iter()
                 .cloned()
-                .map(due_work::delete)
+                .map(expiry_gc_schedule::delete_row)
                 .collect(),
         )
     }
 }
 
 fn is_overdue(cx: &Cx<'_>, work: DueWork) -> bool {
-    work.unix_second.saturating_add(OVERDUE_SECONDS) < due_horizon(cx, work.kind)
+    work.unix_second.saturating_add(OVERDUE_SECONDS) < due_cutoff_second(cx, work.kind)
 }
 
 /// Returns the first rows of a page whose records fit into a step, and the key at which the scan resumes.
-fn parse_page(page: &[(Bytes, Bytes)], more: bool) -> (Vec<(DueWork, RecordKey)>, Option<Bytes>) {
+fn parse_due_work_page(
+    page: &[(Bytes, Bytes)],
+    more: bool,
+) -> (Vec<(DueWork, RecordKey)>, Option<Bytes>) {
     let mut rows = Vec::new();
     let mut bytes = 0;
     // An entry with an empty value is not a row. It only marks the scan's position.
@@ -598,8 +628,8 @@ fn parse_page(page: &[(Bytes, Bytes)], more: bool) -> (Vec<(DueWork, RecordKey)>
         if bytes >= PAGE_BYTES {
             return (rows, Some(row.clone()));
         }
-        bytes += due_work::record_bytes(value);
-        rows.extend(DueWork::parse(row));
+        bytes += expiry_gc_schedule::parse_record_size(value);
+        rows.extend(DueWork::parse_row_key(row));
     }
     (
         rows,

@@ -94,13 +94,16 @@
 //! are (`hints`).
 
 mod eligibility;
-mod fence;
+mod epoch_fence;
 pub(crate) mod queue;
 mod round;
 mod voter;
 
 pub(crate) use self::{
-    eligibility::{cutoff_ms, has_long_vector, owner_directories, proposal},
+    eligibility::{
+        gc_action_to_propose, has_prunable_version_vector, owner_data_directories,
+        tombstone_cutoff_ms,
+    },
     queue::CANDIDATES_MAX,
     round::TombstoneGc,
 };

@@ -28,7 +28,7 @@ use quorate_wire::Limit;
 use self::compare_digests::DigestComparison;
 use crate::{
     cluster::Cluster,
-    effect::notice::{HandoffOutcome, HandoffResult, InternalEvent, Notice},
+    effect::internal_message::{HandoffOutcome, HandoffResult, InternalEvent, OperationNotice},
     message::{
         WriteAck,
         handoff::{Handoff, HandoffRecord},
@@ -40,24 +40,24 @@ use crate::{
     },
     replica::{
         Caller, Job, JobResult, LocalRecord, Location, OpHandle, Rejection, StoredRecord,
-        absence_proof::RangeTracker, merkle_hash::RecordHasher,
+        absent_key_tracking::RangeWriteTracker, merkle_hash::RecordHasher,
     },
     runtime::{
+        background_throttle::{TIME_SHARE_FULL, TransferBatchStats},
         context::Cx,
-        governor::{SHARE_ALL, TransferStep},
-        operation::{Flow, Input, Operation, Reply},
-        resend::ResendTimer,
+        operation_table::{Flow, Input, Operation, Reply},
+        resend_timer::ResendTimer,
         scatter_gather::Gather,
     },
-    storage::{RecordKey, gc_epochs::slot_of},
+    storage::{RecordKey, gc_epochs::slot_of_token},
 };
 
 /// A batch takes no further record once it has this many bytes.
 pub(crate) const BATCH_BYTES: usize = 256 << 10;
 /// Timeout for each step of a hint handoff. It is short because hints for other nodes may be waiting.
-const HINT_TIMEOUT: Duration = Duration::from_secs(4);
+const HINT_STEP_TIMEOUT: Duration = Duration::from_secs(4);
 /// Timeout for each step of a cleanup handoff. It is long because a failure costs another scan of the store.
-const RECORD_TIMEOUT: Duration = Duration::from_secs(10);
+const CLEANUP_STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns the nodes that must have a copy on disk before its holder may delete it. That is a hint's
 /// intended replica, if it owns the key both before and after the current ring change. Otherwise it is every
@@ -72,7 +72,7 @@ pub(crate) fn recipients(
         return Some(Vec::new());
     }
     if let Some(owner) = hint_for {
-        let others = cluster.second_ring_owners(key);
+        let others = cluster.extra_write_ring_owners(key);
         let stays =
             cluster.owners(key).contains(&owner) && (others.is_empty() || others.contains(&owner));
         if stays {
@@ -99,7 +99,7 @@ pub(crate) struct HandoffOp {
     /// The number of local reads or removals that have not ended.
     pending_jobs: usize,
     /// Tracks writes to the records since they were scanned. `None` for hints.
-    write_watch: Option<RangeTracker>,
+    range_tracker: Option<RangeWriteTracker>,
     comparison: DigestComparison,
     receipts: Gather<Handoff, ()>,
     /// The lowest share of its time, in thousandths, that any recipient grants to handoffs.
@@ -129,11 +129,11 @@ struct LocalCopy {
     /// the absence of rejections and timeouts, and is checked against this list.
     unconfirmed: Nodes,
     /// Whether to keep, delete or quarantine the copy. `None` until that is decided.
-    disposition: Option<Disposition>,
+    disposition: Option<LocalCopyAction>,
 }
 
 #[derive(Debug)]
-enum Disposition {
+enum LocalCopyAction {
     Keep(HandoffOutcome),
     Delete(HandoffOutcome),
     Quarantine,
@@ -157,22 +157,22 @@ impl HandoffOp {
         op.spawn(cx)
     }
 
-    /// Starts to hand off records that this node no longer owns. `watch` tracks writes since their scan.
+    /// Starts to hand off records that this node no longer owns. `tracker` tracks writes since their scan.
     pub(crate) fn start_for_unowned(
         cx: &mut Cx<'_>,
         records: &[HandoffRecord],
-        watch: Option<RangeTracker>,
+        tracker: Option<RangeWriteTracker>,
     ) -> OpHandle {
         let mut op = Self::new(cx, records.iter().cloned(), None);
-        op.write_watch = watch;
+        op.range_tracker = tracker;
         for copy in &mut op.copies {
             match LocalRecord::decode(&copy.snapshot.key, &copy.snapshot.record) {
                 // An unreadable copy can be deleted: the owners have the data from the other replicas.
                 LocalRecord::Absent | LocalRecord::Unreadable => {
-                    copy.disposition = Some(Disposition::Delete(HandoffOutcome::Unreadable));
+                    copy.disposition = Some(LocalCopyAction::Delete(HandoffOutcome::Unreadable));
                 }
                 LocalRecord::Present(_) if copy.has_missed_gc(cx) => {
-                    copy.disposition = Some(Disposition::Quarantine);
+                    copy.disposition = Some(LocalCopyAction::Quarantine);
                 }
                 decoded @ LocalRecord::Present(_) => copy.decoded = decoded,
             }
@@ -185,7 +185,7 @@ impl HandoffOp {
         records: impl Iterator<Item = HandoffRecord>,
         hint_for: Option<NodeId>,
     ) -> Self {
-        let handle = cx.out.new_handle();
+        let handle = cx.out.new_op_handle();
         let copy = |snapshot| LocalCopy {
             snapshot,
             decoded: LocalRecord::Absent,
@@ -199,12 +199,12 @@ impl HandoffOp {
             copies: records.map(copy).collect(),
             step: HandoffStep::Reading,
             pending_jobs: 0,
-            write_watch: None,
+            range_tracker: None,
             comparison: DigestComparison::new(handle),
             receipts: Gather::new(handle),
-            peer_share: SHARE_ALL,
+            peer_share: TIME_SHARE_FULL,
             started_at: cx.now.mono,
-            deadline: cx.now.mono + HINT_TIMEOUT,
+            deadline: cx.now.mono + HINT_STEP_TIMEOUT,
         }
     }
 
@@ -219,18 +219,18 @@ impl HandoffOp {
     /// Advances through the steps until one has to wait.
     fn advance(&mut self, cx: &mut Cx<'_>) -> Flow {
         if self.step == HandoffStep::Reading && self.pending_jobs == 0 {
-            self.compare(cx);
+            self.begin_digest_comparison(cx);
         }
         if self.step == HandoffStep::Comparing && self.comparison.calls.is_complete() {
-            self.send(cx);
+            self.send_records(cx);
         }
         if self.step == HandoffStep::Sending && !self.awaits_receipts() {
-            self.remove_copies(cx);
+            self.remove_local_copies(cx);
         }
         if self.step == HandoffStep::Removing && self.pending_jobs == 0 {
             return self.end(cx);
         }
-        self.wait()
+        self.wait_for_next_timeout()
     }
 
     fn begin_step(&mut self, cx: &Cx<'_>, step: HandoffStep) {
@@ -239,7 +239,10 @@ impl HandoffOp {
             "a step begins after the last one's jobs"
         );
         self.step = step;
-        self.deadline = cx.now.mono + self.hint_for.map_or(RECORD_TIMEOUT, |_| HINT_TIMEOUT);
+        self.deadline = cx.now.mono
+            + self
+                .hint_for
+                .map_or(CLEANUP_STEP_TIMEOUT, |_| HINT_STEP_TIMEOUT);
     }
 
     fn submit_jobs(
@@ -247,12 +250,12 @@ impl HandoffOp {
         cx: &mut Cx<'_>,
         job: impl Fn(&mut Cx<'_>, &LocalCopy) -> Option<Job>,
     ) {
-        cx.batch_jobs(|cx| {
+        cx.batch_replica_jobs(|cx| {
             for (number, copy) in (0..).zip(&self.copies) {
                 if let Some(job) = job(cx, copy) {
-                    cx.submit_for(
+                    cx.submit_job_for(
                         Caller::BulkItem(self.handle, number),
-                        copy.location(self.hint_for),
+                        copy.storage_location(self.hint_for),
                         job,
                     );
                     self.pending_jobs += 1;
@@ -262,7 +265,7 @@ impl HandoffOp {
     }
 
     /// Chooses the recipients of each record, and asks them which records they have.
-    fn compare(&mut self, cx: &mut Cx<'_>) {
+    fn begin_digest_comparison(&mut self, cx: &mut Cx<'_>) {
         for copy in self
             .copies
             .iter_mut()
@@ -271,9 +274,9 @@ impl HandoffOp {
             // A strong key's record may hold only this node's Paxos promise, which no owner would store.
             let has_no_versions = copy.decoded.version_set() == Some(&VersionSet::new());
             match recipients(cx.cluster, &copy.snapshot.key, self.hint_for) {
-                None => copy.disposition = Some(Disposition::Keep(HandoffOutcome::Interrupted)),
+                None => copy.disposition = Some(LocalCopyAction::Keep(HandoffOutcome::Interrupted)),
                 Some(nodes) if nodes.is_empty() || has_no_versions => {
-                    copy.disposition = Some(Disposition::Delete(HandoffOutcome::Discarded));
+                    copy.disposition = Some(LocalCopyAction::Delete(HandoffOutcome::Discarded));
                 }
                 Some(nodes) => {
                     copy.unconfirmed = Nodes::from_slice(&nodes);
@@ -291,7 +294,7 @@ impl HandoffOp {
         self.begin_step(cx, HandoffStep::Comparing);
     }
 
-    fn on_compared(&mut self, cx: &mut Cx<'_>, reply: Reply) {
+    fn on_digest_reply(&mut self, cx: &mut Cx<'_>, reply: Reply) {
         if let Some(confirmed) = self.comparison.on_reply(cx, reply) {
             self.peer_share = self.peer_share.min(confirmed.time_share);
             for position in confirmed.positions {
@@ -302,7 +305,7 @@ impl HandoffOp {
         }
     }
 
-    fn send(&mut self, cx: &mut Cx<'_>) {
+    fn send_records(&mut self, cx: &mut Cx<'_>) {
         let mut batches: LiteMap<NodeId, Vec<HandoffRecord>> = LiteMap::new();
         for copy in self.copies.iter().filter(|copy| copy.disposition.is_none()) {
             for node in &copy.recipients {
@@ -325,17 +328,17 @@ impl HandoffOp {
         let awaits = |copy: &LocalCopy| {
             matches!(
                 copy.disposition,
-                None | Some(Disposition::Keep(HandoffOutcome::Overloaded(..)))
+                None | Some(LocalCopyAction::Keep(HandoffOutcome::Overloaded(..)))
             )
         };
         !self.receipts.is_complete() && self.copies.iter().any(awaits)
     }
 
     fn on_receipt(&mut self, cx: &mut Cx<'_>, reply: Reply) {
-        let Some((from, receipt)) = self.receipts.accept(cx, reply) else {
+        let Some((from, receipt)) = self.receipts.accept_reply(cx, reply) else {
             return;
         };
-        self.receipts.record(from, ());
+        self.receipts.record_response(from, ());
         self.peer_share = self.peer_share.min(receipt.time_share);
         let mut verdicts = receipt.verdicts.into_iter();
         for copy in self
@@ -348,7 +351,7 @@ impl HandoffOp {
                 .next()
                 .unwrap_or((WriteAck::Stored, VersionVector::new()));
             if copy.disposition.is_none() {
-                copy.disposition = copy.disposition_after(cx, from, verdict, &vector);
+                copy.disposition = copy.copy_action_for_verdict(cx, from, verdict, &vector);
             }
             if copy.disposition.is_none() {
                 copy.unconfirmed.retain(|node| *node != from);
@@ -357,34 +360,34 @@ impl HandoffOp {
     }
 
     /// Stops waiting for receipts, and deletes or quarantines the copies that need not be kept.
-    fn remove_copies(&mut self, cx: &mut Cx<'_>) {
+    fn remove_local_copies(&mut self, cx: &mut Cx<'_>) {
         for copy in &mut self.copies {
             let is_pending = |node: &&NodeId| !self.receipts.has_responded(**node);
             copy.disposition
                 .get_or_insert_with(|| match copy.recipients.iter().find(is_pending) {
-                    Some(node) => Disposition::Keep(HandoffOutcome::TimedOut(*node)),
-                    None => Disposition::Delete(HandoffOutcome::Delivered),
+                    Some(node) => LocalCopyAction::Keep(HandoffOutcome::TimedOut(*node)),
+                    None => LocalCopyAction::Delete(HandoffOutcome::Delivered),
                 });
         }
-        self.receipts.restart();
+        self.receipts.begin_next_round();
         self.begin_step(cx, HandoffStep::Removing);
-        let watch = self.write_watch.take();
+        let tracker = self.range_tracker.take();
         self.submit_jobs(cx, |cx, copy| match copy.disposition.as_ref()? {
-            Disposition::Keep(_) => None,
-            Disposition::Delete(_) => {
+            LocalCopyAction::Keep(_) => None,
+            LocalCopyAction::Delete(_) => {
                 assert!(
                     copy.unconfirmed.is_empty(),
                     "nothing is deleted before its new replicas have confirmed it"
                 );
-                let unchanged = watch
+                let unchanged = tracker
                     .as_ref()
-                    .and_then(|watch| copy.record_if_unchanged(cx, watch));
+                    .and_then(|tracker| copy.unchanged_scanned_record(cx, tracker));
                 Some(Job::DeleteIfUnchanged(
                     copy.snapshot.record.clone(),
                     unchanged,
                 ))
             }
-            Disposition::Quarantine => Some(cx.quarantine_job(copy.snapshot.record.clone())),
+            LocalCopyAction::Quarantine => Some(cx.quarantine_job(copy.snapshot.record.clone())),
         });
     }
 
@@ -401,14 +404,14 @@ impl HandoffOp {
             }
             JobResult::Stored { .. } => return,
             // The hint is corrupt, or was deleted while the node was indexing its hints.
-            JobResult::Read(_) => Disposition::Delete(HandoffOutcome::Unreadable),
+            JobResult::Read(_) => LocalCopyAction::Delete(HandoffOutcome::Unreadable),
             JobResult::Rejected(Rejection::Limit(limit)) => {
-                Disposition::Keep(HandoffOutcome::Overloaded(cx.cluster.me, limit))
+                LocalCopyAction::Keep(HandoffOutcome::Overloaded(cx.cluster.me, limit))
             }
             JobResult::Rejected(_)
             | JobResult::Coordinated { .. }
             | JobResult::GcStarted(_)
-            | JobResult::Strong(_) => Disposition::Keep(HandoffOutcome::Interrupted),
+            | JobResult::Strong(_) => LocalCopyAction::Keep(HandoffOutcome::Interrupted),
         });
     }
 
@@ -418,17 +421,17 @@ impl HandoffOp {
         for copy in &mut self.copies {
             if cx
                 .replica
-                .cancel_queued_jobs(copy.location(self.hint_for), self.handle)
+                .cancel_queued_jobs(copy.storage_location(self.hint_for), self.handle)
             {
-                copy.disposition = Some(Disposition::Keep(HandoffOutcome::Interrupted));
+                copy.disposition = Some(LocalCopyAction::Keep(HandoffOutcome::Interrupted));
                 self.pending_jobs -= 1;
             }
         }
-        self.deadline = cx.now.mono + RECORD_TIMEOUT;
+        self.deadline = cx.now.mono + CLEANUP_STEP_TIMEOUT;
     }
 
     fn end(&mut self, cx: &mut Cx<'_>) -> Flow {
-        let work = TransferStep {
+        let work = TransferBatchStats {
             records: self.copies.len(),
             bytes: self
                 .copies
@@ -439,15 +442,16 @@ impl HandoffOp {
             peer_share: self.peer_share,
         };
         let outcomes = self.copies.drain(..).map(|copy| match copy.disposition {
-            Some(Disposition::Keep(outcome) | Disposition::Delete(outcome)) => outcome,
-            Some(Disposition::Quarantine) => HandoffOutcome::Discarded,
+            Some(LocalCopyAction::Keep(outcome) | LocalCopyAction::Delete(outcome)) => outcome,
+            Some(LocalCopyAction::Quarantine) => HandoffOutcome::Discarded,
             None => HandoffOutcome::Interrupted,
         });
         let end = HandoffResult {
             outcomes: outcomes.collect(),
             next_batch_at: cx.now.mono + cx.governor.pause_after_transfer(cx.now.mono, work),
         };
-        cx.out.emit(InternalEvent::HandoffEnded(self.handle, end));
+        cx.out
+            .emit_internal(InternalEvent::HandoffEnded(self.handle, end));
         Flow::Finished
     }
 }
@@ -457,21 +461,23 @@ impl Operation for HandoffOp {
         let is_sending = self.step == HandoffStep::Sending;
         let is_comparing = self.step == HandoffStep::Comparing;
         match input {
-            Input::Reply(reply) if is_comparing => self.on_compared(cx, reply),
+            Input::Reply(reply) if is_comparing => self.on_digest_reply(cx, reply),
             Input::Reply(reply) => self.on_receipt(cx, reply),
-            Input::Notice(Notice::BulkItemDone(number, done)) => self.on_job_done(cx, number, done),
+            Input::Notice(OperationNotice::BulkItemDone(number, done)) => {
+                self.on_job_done(cx, number, done)
+            }
             Input::Timeout if is_comparing && cx.now.mono < self.deadline => {
                 self.comparison.calls.resend_if_due(cx);
             }
-            Input::Timeout if is_comparing => self.send(cx),
+            Input::Timeout if is_comparing => self.send_records(cx),
             Input::Timeout if cx.now.mono < self.deadline => self.receipts.resend_if_due(cx),
-            Input::Timeout if is_sending => self.remove_copies(cx),
+            Input::Timeout if is_sending => self.remove_local_copies(cx),
             Input::Timeout => self.cancel_waiting_jobs(cx),
             // The recipients may have changed. Deletions continue, as the old recipients have the records.
             Input::ConfigChanged if is_comparing || is_sending => {
-                self.comparison.calls.restart();
+                self.comparison.calls.begin_next_round();
                 for copy in &mut self.copies {
-                    copy.disposition = Some(Disposition::Keep(HandoffOutcome::Interrupted));
+                    copy.disposition = Some(LocalCopyAction::Keep(HandoffOutcome::Interrupted));
                 }
             }
             Input::ConfigChanged | Input::Notice(_) | Input::Cancel | Input::GcEpochRaised => {}
@@ -479,16 +485,16 @@ impl Operation for HandoffOp {
         self.advance(cx)
     }
 
-    fn wait(&self) -> Flow {
+    fn wait_for_next_timeout(&self) -> Flow {
         if self.step == HandoffStep::Comparing {
-            return self.comparison.calls.wait(self.deadline);
+            return self.comparison.calls.wait_for_next_timeout(self.deadline);
         }
-        self.receipts.wait(self.deadline)
+        self.receipts.wait_for_next_timeout(self.deadline)
     }
 }
 
 impl LocalCopy {
-    fn location(&self, hint_for: Option<NodeId>) -> Location {
+    fn storage_location(&self, hint_for: Option<NodeId>) -> Location {
         Location {
             key: self.snapshot.key.clone(),
             hint_for,
@@ -496,10 +502,10 @@ impl LocalCopy {
     }
 
     /// Returns the record if it is provably unchanged since the scan.
-    fn record_if_unchanged(
+    fn unchanged_scanned_record(
         &self,
         cx: &mut Cx<'_>,
-        watch: &RangeTracker,
+        tracker: &RangeWriteTracker,
     ) -> Option<Arc<StoredRecord>> {
         let LocalRecord::Present(stored) = &self.decoded else {
             return None;
@@ -511,23 +517,23 @@ impl LocalCopy {
             && cx
                 .replica
                 .range_trackers
-                .prove_unchanged(watch, key.store_key()))
+                .prove_unchanged(tracker, key.store_key()))
         .then(|| Arc::clone(stored))
     }
 
     /// Decides what to do with the copy after a recipient's verdict. `None` if the verdict confirms it.
-    fn disposition_after(
+    fn copy_action_for_verdict(
         &self,
         cx: &Cx<'_>,
         from: NodeId,
         verdict: WriteAck,
         vector: &VersionVector,
-    ) -> Option<Disposition> {
+    ) -> Option<LocalCopyAction> {
         let is_confirmed = self
             .decoded
             .version_set()
-            .is_some_and(|sent| sent.is_confirmed_by(vector));
-        Some(Disposition::Keep(match verdict {
+            .is_some_and(|sent| sent.is_covered_by_ack_vector(vector));
+        Some(LocalCopyAction::Keep(match verdict {
             WriteAck::Durable if is_confirmed => return None,
             WriteAck::Durable | WriteAck::Stored => HandoffOutcome::Failed(
                 from,
@@ -535,7 +541,7 @@ impl LocalCopy {
             ),
             WriteAck::Failed(reason) => HandoffOutcome::Failed(from, reason),
             WriteAck::Overloaded(Limit::GcEpoch) if self.has_missed_gc(cx) => {
-                return Some(Disposition::Quarantine);
+                return Some(LocalCopyAction::Quarantine);
             }
             // Tombstone GC has run since the copy was read. The next handoff reads it again.
             WriteAck::Overloaded(Limit::GcEpoch) => HandoffOutcome::Interrupted,
@@ -548,6 +554,6 @@ impl LocalCopy {
     fn has_missed_gc(&self, cx: &Cx<'_>) -> bool {
         cx.replica
             .gc_epochs
-            .is_slot_rejected(slot_of(self.snapshot.key.token))
+            .is_slot_data_stale(slot_of_token(self.snapshot.key.token))
     }
 }

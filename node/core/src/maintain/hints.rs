@@ -11,7 +11,7 @@
 //! If the ring has changed and the intended replica no longer owns the key, the hint goes to the
 //! current owners instead.
 
-pub(crate) mod lookup;
+pub(crate) mod pending_lookups;
 pub(crate) mod receive;
 #[cfg(test)]
 mod tests;
@@ -26,19 +26,19 @@ use litemap::LiteMap;
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 
-use self::lookup::HintLookups;
+use self::pending_lookups::HintLookups;
 use crate::{
     cluster::Cluster,
     effect::{
-        event::Event,
-        notice::{HandoffOutcome, HandoffResult},
+        internal_message::{HandoffOutcome, HandoffResult},
+        observability_event::Event,
         outbox::ScanPurpose,
     },
     maintain::handoff::{self, HandoffOp, congestion::CongestionWindow, recipients},
     message::hint::HintTotals,
     model::key::successor,
     replica::{HintSummary, OpHandle, Replica},
-    runtime::{context::Cx, resend::ResendTimer},
+    runtime::{context::Cx, resend_timer::ResendTimer},
     storage::{Command, RecordKey, ScanBounds, ScanResult, Table},
 };
 
@@ -47,15 +47,15 @@ const BATCHES_MAX: usize = 8;
 /// Minimum time between two batches, which lets other work acquire the node's lock.
 const BATCH_INTERVAL: Duration = Duration::from_millis(1);
 /// How many undeliverable hints may be skipped to fill a batch: in total, and at least per replica.
-const EXAMINED_MAX: usize = 1_024;
-const EXAMINED_MIN: usize = 64;
+const SKIPPED_HINTS_MAX: usize = 1_024;
+const SKIPPED_PER_REPLICA_MIN: usize = 64;
 const TICK: Duration = Duration::from_millis(250);
 /// Pause between checks for due hints while this node keeps none.
 const IDLE_INTERVAL: Duration = Duration::from_hours(1);
 const BACK_OFF_MIN: Duration = Duration::from_millis(200);
 const BACK_OFF_MAX: Duration = Duration::from_secs(20);
 /// The reported delivery rate is an average over at least this time.
-const RATE_INTERVAL: Duration = Duration::from_secs(5);
+const DELIVERY_RATE_WINDOW: Duration = Duration::from_secs(5);
 const PAGE_ITEMS: usize = 512;
 const PAGE_BYTES: usize = 1 << 20;
 
@@ -66,7 +66,7 @@ pub(crate) struct HintedHandoff {
     is_scanning: bool,
     /// The store key at which the next page of stored hints begins.
     next_scan_key: Bytes,
-    destinations: LiteMap<NodeId, Destination>,
+    destinations: LiteMap<NodeId, ReplicaDeliveryState>,
     batches: BTreeMap<OpHandle, NodeId>,
     /// The replica that was sent the last batch.
     last_owner: Option<NodeId>,
@@ -84,12 +84,12 @@ impl HintedHandoff {
             return;
         }
         self.next_tick = now + TICK;
-        if !cx.replica.hints().is_complete() {
+        if !cx.replica.hint_index().is_complete() {
             self.scan_next_page(cx);
         }
-        let hinted: BTreeSet<NodeId> = cx.replica.hints().owners().collect();
+        let hinted: BTreeSet<NodeId> = cx.replica.hint_index().hint_target_nodes().collect();
         self.destinations.retain(|owner, _| hinted.contains(owner));
-        if hinted.is_empty() && cx.replica.hints().is_complete() {
+        if hinted.is_empty() && cx.replica.hint_index().is_complete() {
             self.next_tick = now + IDLE_INTERVAL;
         }
         if now < self.paused_until {
@@ -102,15 +102,15 @@ impl HintedHandoff {
     /// Starts a batch for the next of these replicas, in round-robin order, that is ready for one.
     fn start_next_batch(&mut self, cx: &mut Cx<'_>, mut owners: Vec<NodeId>) {
         let now = cx.now.mono;
-        let skips_max = (EXAMINED_MAX / owners.len().max(1)).max(EXAMINED_MIN);
+        let skips_max = (SKIPPED_HINTS_MAX / owners.len().max(1)).max(SKIPPED_PER_REPLICA_MIN);
         let served = owners.partition_point(|owner| Some(*owner) <= self.last_owner);
         owners.rotate_left(served);
         for owner in owners {
             let destination = self
                 .destinations
                 .entry(owner)
-                .or_insert_with(|| Destination::new(now));
-            destination.update_rate(now);
+                .or_insert_with(|| ReplicaDeliveryState::new(now));
+            destination.update_delivery_rate(now);
             let batches = self
                 .batches
                 .values()
@@ -150,8 +150,8 @@ impl HintedHandoff {
         let destination = self
             .destinations
             .entry(owner)
-            .or_insert_with(|| Destination::new(now));
-        destination.window.record_batch(&end.outcomes);
+            .or_insert_with(|| ReplicaDeliveryState::new(now));
+        destination.window.adjust_after_batch(&end.outcomes);
         if end.outcomes.contains(&HandoffOutcome::Delivered) {
             destination.backoff.reset();
             destination.last_error.clear();
@@ -204,8 +204,8 @@ impl HintedHandoff {
     }
 
     /// Returns the number of peers' requests for hints in progress, and the limit on that number.
-    pub(crate) fn lookup_usage(&self) -> (usize, usize) {
-        self.lookups.usage()
+    pub(crate) fn lookup_count_and_limit(&self) -> (usize, usize) {
+        self.lookups.count_and_limit()
     }
 
     /// The time at which the node must next call [`deliver`](Self::deliver).
@@ -246,7 +246,7 @@ impl HintedHandoff {
                 PAGE_BYTES,
             ),
         };
-        cx.out.scan(ScanPurpose::Hints, command);
+        cx.out.queue_store_scan(ScanPurpose::Hints, command);
     }
 
     /// Handles a page of the startup scan that indexes the stored hints, and requests the next page.
@@ -271,7 +271,7 @@ impl HintedHandoff {
         cluster: &Cluster,
         replica: &Replica,
     ) -> Vec<(NodeId, HintTotals)> {
-        let all_totals = replica.hints().totals_by_owner();
+        let all_totals = replica.hint_index().totals_by_owner();
         all_totals
             .map(|totals| (totals.owner, self.owner_totals(cluster, totals)))
             .collect()
@@ -282,7 +282,7 @@ impl HintedHandoff {
         let oldest = totals.oldest_ms.filter(|since| *since != 0);
         let down = cluster.config.member(totals.owner).is_some() && !cluster.reaches(totals.owner);
         let last_error = match destination {
-            _ if down => format!("{} is down", cluster.name(totals.owner)),
+            _ if down => format!("{} is down", cluster.node_name(totals.owner)),
             Some(destination) => destination.last_error.clone(),
             None => String::new(),
         };
@@ -298,7 +298,7 @@ impl HintedHandoff {
 
 /// Progress of hint delivery to one replica.
 #[derive(Debug)]
-struct Destination {
+struct ReplicaDeliveryState {
     /// The last key examined for the previous batch; the next batch continues after it.
     last_key: Option<RecordKey>,
     window: CongestionWindow,
@@ -313,7 +313,7 @@ struct Destination {
     per_minute: u64,
 }
 
-impl Destination {
+impl ReplicaDeliveryState {
     const fn new(now: Instant) -> Self {
         Self {
             last_key: None,
@@ -327,9 +327,9 @@ impl Destination {
         }
     }
 
-    fn update_rate(&mut self, now: Instant) {
+    fn update_delivery_rate(&mut self, now: Instant) {
         let took = now.since(self.rate_since);
-        if took >= RATE_INTERVAL {
+        if took >= DELIVERY_RATE_WINDOW {
             let seconds = took.as_secs().max(1);
             self.per_minute = self.delivered * 60 / seconds;
             self.delivered = 0;
@@ -355,7 +355,7 @@ impl Destination {
         let records_max = self.window.records_max(cx.limits);
         let mut bytes = 0;
         let mut chosen = Vec::new();
-        let index = cx.replica.hints();
+        let index = cx.replica.hint_index();
         let mut last = self.last_key.take();
         let mut blocked = None;
         for (examined, (record_key, size)) in
@@ -379,17 +379,17 @@ impl Destination {
             last = Some(record_key.clone());
         }
         if let Some(down) = blocked {
-            self.last_error = format!("{} is down", cx.cluster.name(down));
+            self.last_error = format!("{} is down", cx.cluster.node_name(down));
         }
         chosen
     }
 
     /// Delays the next batch, and records the error for the status output.
     fn back_off(&mut self, cx: &mut Cx<'_>, node: NodeId, problem: &str) {
-        self.last_error = format!("{} {problem}", cx.cluster.name(node));
+        self.last_error = format!("{} {problem}", cx.cluster.node_name(node));
         let now = cx.now.mono;
         if self.backoff.is_due(now) {
-            let pause = self.backoff.pause();
+            let pause = self.backoff.current_pause();
             self.backoff.set_due(now + pause + cx.jitter(pause));
             self.backoff.double_pause();
         }

@@ -1,17 +1,17 @@
 //! Moves data to match the cluster configuration.
 //!
-//! [`Rebalancer`] pulls the ranges that this node gains (`transfer`) or has lost (`refill`), and hands over
-//! those that it gives away (`cleanup`). It only reads the configuration. Two modules propose a new one when
-//! data has arrived: `phases` for a ring change, and `rebuilding` for a node that lost its data directory.
+//! [`Rebalancer`] pulls the ranges that this node gains (`transfer`) or has lost (`lost_range_refill`), and hands over
+//! those that it gives away (`unowned_cleanup`). It only reads the configuration. Two modules propose a new one when
+//! data has arrived: `phases` for a ring change, and `node_rebuild` for a node that lost its data directory.
 //!
 //! Not decided here: how a configuration is chosen (`agreement`).
 
-mod cleanup;
+mod lost_range_refill;
+pub(crate) mod node_rebuild;
 pub(crate) mod phases;
-pub(crate) mod rebuilding;
-mod refill;
 #[cfg(test)]
 mod tests;
+mod unowned_cleanup;
 
 use bytes::Bytes;
 use quorate_gossip::Instant;
@@ -19,28 +19,28 @@ use quorate_ring::{ClusterConfig, Phase, RingEpoch};
 use quorate_wire::JobProgress;
 
 use self::{
-    cleanup::{Cleanup, store_clean_epoch},
-    refill::Refill,
+    lost_range_refill::Refill,
+    unowned_cleanup::{Cleanup, persist_cleanup_done},
 };
 use crate::{
     cluster::{Cluster, is_ring_member},
     effect::{
-        event::Event,
-        notice::HandoffResult,
-        outbox::{Continuation, Outbox},
+        internal_message::HandoffResult,
+        observability_event::Event,
+        outbox::{AfterPersistAction, Outbox},
     },
     maintain::{
-        lifecycle::gc_epochs,
+        data_directory::gc_epochs,
         transfer::{
             plan::{self, TransferReason},
             queue::TransferQueue,
         },
     },
-    message::ring::RingChangeProgress,
-    model::format_gate::TRANSFER_STALLS,
+    message::ring_change::RingChangeProgress,
+    model::format_gate::TRANSFER_STALLS_GATE,
     replica::{OpHandle, Replica},
-    runtime::{context::Cx, governor::Governor, operation::Operations},
-    storage::{IoId, Unreadable, identity::Identity, ring::StoredRing},
+    runtime::{background_throttle::Governor, context::Cx, operation_table::Operations},
+    storage::{IoId, Unreadable, cluster_state::StoredClusterState, data_dir_identity::Identity},
 };
 
 /// The data that this node has yet to pull or to hand over.
@@ -55,14 +55,14 @@ pub(crate) struct Rebalancer {
 }
 
 impl Rebalancer {
-    pub(crate) fn new(stored: &StoredRing, cluster: &Cluster, identity: &Identity) -> Self {
+    pub(crate) fn new(stored: &StoredClusterState, cluster: &Cluster, identity: &Identity) -> Self {
         let config = &cluster.config;
         let was_cleaned =
             stored.cleanup_state.as_deref() == Some(&config.epoch.get().to_le_bytes()[..]);
         // A data directory that has to be rebuilt may hold records of other owners.
         let is_clean = !identity.rebuilding && (was_cleaned || config.old_ring.is_none());
         Self {
-            transfers: TransferQueue::resume(
+            transfers: TransferQueue::resume_after_restart(
                 cluster,
                 identity.uuid,
                 stored.transfer_checkpoint.as_deref(),
@@ -83,7 +83,7 @@ impl Rebalancer {
         let me = cx.cluster.me;
         self.transfers.reset_for_new_epoch(operations);
         self.transfers.plan_ring_change(cx, operations);
-        if !before.is_suspended(me) {
+        if !before.is_suspended_for_rebuild(me) {
             // Only transfers after this node's suspension count: earlier writes may rely on its lost copies.
             self.cancel_rebuild(operations);
         }
@@ -99,11 +99,13 @@ impl Rebalancer {
             self.cleanup = Some(Cleanup::new());
         } else if config.old_ring.is_none() {
             self.cleanup = None;
-        } else if !(keeps_owners(before, config) || (stays_outside && self.is_clean())) {
+        } else if !(no_ring_change_between(before, config)
+            || (stays_outside && self.holds_only_owned_records()))
+        {
             self.cleanup = Some(Cleanup::new());
         }
-        if self.is_clean() && config.old_ring.is_some() {
-            store_clean_epoch(cx);
+        if self.holds_only_owned_records() && config.old_ring.is_some() {
+            persist_cleanup_done(cx);
         }
     }
 
@@ -124,12 +126,16 @@ impl Rebalancer {
     }
 
     /// Fetches this node's token ranges from the other owners. True once it holds those, and no others.
-    fn rebuild(&mut self, cx: &mut Cx<'_>, operations: &mut Operations) -> bool {
+    fn drive_rebuild_transfers(&mut self, cx: &mut Cx<'_>, operations: &mut Operations) -> bool {
         let config = &cx.cluster.config;
         let node = cx.cluster.me;
         let planned_for = self.rebuild_planned_for.replace(config.epoch);
         if planned_for != Some(config.epoch) {
-            let transfers = plan::rebuild(&config.ring, node, &cx.cluster.catalogue.placements());
+            let transfers = plan::rebuild_transfers(
+                &config.ring,
+                node,
+                &cx.cluster.catalogue.distinct_placements(),
+            );
             self.transfers
                 .replace_plan(cx, operations, TransferReason::Rebuild, transfers);
         }
@@ -144,7 +150,7 @@ impl Rebalancer {
                 .start_transfers(cx, operations, TransferReason::Rebuild);
             return false;
         }
-        self.is_clean()
+        self.holds_only_owned_records()
     }
 
     fn cancel_rebuild(&mut self, operations: &mut Operations) {
@@ -156,7 +162,7 @@ impl Rebalancer {
     /// Continues the cleanup. Returns true if it has just ended.
     pub(crate) fn drive_cleanup(&mut self, cx: &mut Cx<'_>, operations: &mut Operations) -> bool {
         let has_ended = |cleanup: &mut Cleanup| {
-            !cx.replica.is_quarantining() && cleanup.advance(cx, operations)
+            !cx.replica.is_quarantining_records() && cleanup.advance(cx, operations)
         };
         self.cleanup.take_if(has_ended).is_some()
     }
@@ -183,16 +189,18 @@ impl Rebalancer {
 
     /// Records on disk that this node is empty, if it has left the ring and handed over all its records and
     /// hints. It accepts no records outside the ring, so it can later rejoin like a new node.
-    pub(crate) fn clear_left_ring_if_empty(&self, cx: &mut Cx<'_>) {
+    pub(crate) fn clear_left_ring_flag_if_empty(&self, cx: &mut Cx<'_>) {
         let outside = !is_ring_member(&cx.cluster.config, cx.cluster.me);
-        let is_empty = outside && self.is_clean() && !cx.replica.holds_hint_in(&(0..=u64::MAX));
+        let is_empty = outside
+            && self.holds_only_owned_records()
+            && !cx.replica.has_hint_in_token_range(&(0..=u64::MAX));
         if is_empty && cx.replica.gc_epochs.has_left_ring() {
             gc_epochs::clear_left_ring_flag(cx);
         }
     }
 
     /// True if this node holds no records of other owners.
-    pub(crate) const fn is_clean(&self) -> bool {
+    pub(crate) const fn holds_only_owned_records(&self) -> bool {
         self.cleanup.is_none()
     }
 
@@ -212,9 +220,11 @@ impl Rebalancer {
         let outside = !is_ring_member(&cluster.config, cluster.me);
         // A node outside the ring reports that it holds no data only once it has delivered its
         // hints, and has recorded on disk that it is empty.
-        let clears_flag = |then: &Continuation| matches!(then, Continuation::LeftRingCleared(_));
-        let has_left = replica.gc_epochs.has_left_ring() || out.is_writing(clears_flag);
-        let waits = outside && (has_left || replica.holds_hint_in(&(0..=u64::MAX)));
+        let clears_flag =
+            |then: &AfterPersistAction| matches!(then, AfterPersistAction::LeftRingCleared(_));
+        let has_left =
+            replica.gc_epochs.has_left_ring() || out.has_pending_store_write(clears_flag);
+        let waits = outside && (has_left || replica.has_hint_in_token_range(&(0..=u64::MAX)));
         let pulled = self.transfers.progress(TransferReason::RingChange);
         let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
         RingChangeProgress {
@@ -226,18 +236,18 @@ impl Rebalancer {
             bytes: pulled.bytes,
             disk_bytes: cluster.host_status.disk_bytes,
             disk_free: cluster.host_status.disk_free,
-            is_cleaned_up: self.is_clean() && !waits,
+            is_cleaned_up: self.holds_only_owned_records() && !waits,
             draining: cluster.is_draining(),
             job: self
                 .transfer_progress(TransferReason::RingChange, cluster.now.mono)
                 .or_else(|| self.cleanup_progress(cluster.now.mono)),
             share: governor.transfer_share,
-            blocking_condition: cluster.blocking_condition(cluster.me),
+            blocking_condition: cluster.ring_change_blocker(cluster.me),
             unreachable_source: self.transfers.unreachable_source(cluster),
             stall: self
                 .transfers
-                .stall(TransferReason::RingChange, cluster.now.mono)
-                .filter(|_| TRANSFER_STALLS.is_open(cluster.version())),
+                .current_stall(TransferReason::RingChange, cluster.now.mono)
+                .filter(|_| TRANSFER_STALLS_GATE.is_enabled_at(cluster.version())),
         }
     }
 
@@ -259,7 +269,7 @@ impl Rebalancer {
 }
 
 /// True if no ring change lies between two configurations, not even one that has led back to the same ring.
-fn keeps_owners(before: &ClusterConfig, config: &ClusterConfig) -> bool {
+fn no_ring_change_between(before: &ClusterConfig, config: &ClusterConfig) -> bool {
     let has_missed_none =
         before.epoch.get() + 1 == config.epoch.get() || config.base_epoch < before.epoch;
     let is_stable = before.phase == Phase::Stable && config.phase == Phase::Stable;

@@ -7,17 +7,17 @@
 //! - `plan` says which ranges are pulled, and from whom.
 //! - `queue` says which transfers run now.
 //! - `progress` keeps the cursors of one plan, and says which of them outlast a restart or an epoch.
-//! - `pull` runs one transfer: a pipeline of `fetch`, which gets the pages, and `merge`, which stores them.
-//! - `stall` describes what a plan without progress is waiting for.
+//! - `pull` runs one transfer: a pipeline of `page_fetcher`, which gets the pages, and `page_merger`, which stores them.
+//! - `stall_reports` describes what a plan without progress is waiting for.
 //!
 //! Not decided here: when transfers are planned, and what follows them (`rebalance`).
 
-mod fetch;
-mod merge;
+mod page_fetcher;
+mod page_merger;
 pub(crate) mod plan;
 mod progress;
 pub(crate) mod pull;
 pub(crate) mod queue;
-pub(crate) mod stall;
+pub(crate) mod stall_reports;
 #[cfg(test)]
 mod tests;

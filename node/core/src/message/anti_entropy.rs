@@ -7,10 +7,10 @@ use bytes::Bytes;
 use quorate_ring::{NodeId, Placement, RingEpoch};
 use serde::{Deserialize, Serialize};
 
-use super::common::ReplicaState;
+use super::common::ReplicaKeyState;
 use crate::{
     model::{gc_epoch::GcEpoch, versions::VersionVector},
-    storage::{RecordKey, merkle_trie::Prefix},
+    storage::{RecordKey, merkle_trie::TokenPrefix},
 };
 
 /// Maximum number of subranges in one `AskSubranges` request.
@@ -33,7 +33,7 @@ pub struct BatchLimits {
 
 impl BatchLimits {
     /// Limits within a site. They are small, so that anti-entropy hardly delays clients.
-    pub const SAME_SITE: Self = Self {
+    pub const SAME_SITE_LIMITS: Self = Self {
         branches: 64,
         leaves: 256,
         subranges_listed: 1,
@@ -41,7 +41,7 @@ impl BatchLimits {
         batch_bytes: 512 << 10,
     };
     /// Limits between sites. They are large, because each request costs a long round trip.
-    pub const CROSS_SITE: Self = Self {
+    pub const CROSS_SITE_LIMITS: Self = Self {
         branches: 1_024,
         leaves: 2_048,
         subranges_listed: 16,
@@ -54,7 +54,7 @@ impl BatchLimits {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SubtreeHash {
     /// The token prefix that identifies the subtree.
-    pub prefix: Prefix,
+    pub prefix: TokenPrefix,
     /// The subtree's hash at the requesting node.
     #[serde(rename = "sum")]
     pub hash: u64,
@@ -64,7 +64,7 @@ pub struct SubtreeHash {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DifferingSubtree {
     /// The token prefix that identifies the subtree.
-    pub prefix: Prefix,
+    pub prefix: TokenPrefix,
     /// The children's hashes, in ascending order of their prefixes.
     #[serde(rename = "sums")]
     pub hashes: Vec<u64>,
@@ -153,7 +153,7 @@ pub struct AskRoots {
 
 /// A node's Merkle roots, and the state of its anti-entropy with each peer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Roots {
+pub struct MerkleRoots {
     /// False until the tree and the index of hints are complete.
     pub ready: bool,
     /// Number of hints kept for other nodes.
@@ -245,7 +245,7 @@ pub enum TreeMessage {
     /// The response to `Pull`. It may contain fewer records than requested.
     Pulled {
         /// Each record with its key, and the sender's GC epoch when it read the record.
-        records: Vec<(RecordKey, ReplicaState, GcEpoch)>,
+        records: Vec<(RecordKey, ReplicaKeyState, GcEpoch)>,
     },
     /// Sends records for the receiver to merge and store.
     Push {
@@ -260,7 +260,7 @@ pub enum TreeMessage {
     /// Asks a node for the state of its comparisons with all peers.
     AskRoots(AskRoots),
     /// The response to `AskRoots`.
-    Roots(Roots),
+    Roots(MerkleRoots),
 }
 
 impl TreeMessage {
@@ -296,10 +296,10 @@ impl TreeMessage {
             Self::Pull { record_keys } => record_keys.iter().map(record_key).sum(),
             Self::Pulled { records } => {
                 let records = records.iter().map(|(at, state, _)| match state {
-                    ReplicaState::Present(bytes) => record_key(at) + 8 + bytes.len(),
-                    ReplicaState::Absent | ReplicaState::NotModified | ReplicaState::Unreadable => {
-                        record_key(at) + 4
-                    }
+                    ReplicaKeyState::Present(bytes) => record_key(at) + 8 + bytes.len(),
+                    ReplicaKeyState::Absent
+                    | ReplicaKeyState::NotModified
+                    | ReplicaKeyState::Unreadable => record_key(at) + 4,
                 });
                 records.sum()
             }
@@ -310,7 +310,7 @@ impl TreeMessage {
                 records.sum()
             }
             Self::Pushed { .. } | Self::AskRoots(_) => 8,
-            Self::Roots(Roots { pairs, .. }) => 20 + pairs.len() * 80,
+            Self::Roots(MerkleRoots { pairs, .. }) => 20 + pairs.len() * 80,
         }
     }
 }

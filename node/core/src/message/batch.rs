@@ -14,8 +14,8 @@ use quorate_wire::{
 use serde::de::Error;
 
 use super::{
-    Message, ReplicaState,
-    strong::{StrongRequest, StrongVote},
+    Message, ReplicaKeyState,
+    strong_paxos::{StrongRequest, StrongVote},
     wire,
 };
 
@@ -26,7 +26,7 @@ const PAYLOAD_BYTES_MAX: usize = 64 << 10;
 /// Larger frames are rejected, because many tiny messages take far more memory once decoded.
 const BODY_BYTES_MAX: usize = 1 << 20;
 /// Approximate encoded size of a version in a response, excluding its value.
-const VERSION_BYTES: usize = 128;
+const SIBLING_OVERHEAD_BYTES: usize = 128;
 
 /// Divides the messages for one peer into frames.
 #[derive(Debug, Default)]
@@ -81,8 +81,10 @@ fn payload_bytes(message: &Message) -> Option<usize> {
         } => key.key.len(),
         Message::Fetch { request, .. } => request.key.key.len(),
         Message::Fetched { reply, .. } => match &reply.state {
-            ReplicaState::Present(record) => record.len(),
-            ReplicaState::Absent | ReplicaState::NotModified | ReplicaState::Unreadable => 0,
+            ReplicaKeyState::Present(record) => record.len(),
+            ReplicaKeyState::Absent
+            | ReplicaKeyState::NotModified
+            | ReplicaKeyState::Unreadable => 0,
         },
         Message::StrongVoted {
             vote: StrongVote::Promised { record, .. },
@@ -100,7 +102,7 @@ fn payload_bytes(message: &Message) -> Option<usize> {
             let versions = reply
                 .siblings
                 .iter()
-                .map(|version| VERSION_BYTES + len(&version.value));
+                .map(|version| SIBLING_OVERHEAD_BYTES + len(&version.value));
             reply.context.len() + versions.sum::<usize>()
         }
         _ => return None,
@@ -108,9 +110,9 @@ fn payload_bytes(message: &Message) -> Option<usize> {
 }
 
 /// Appends one frame of a [`FramePacker`]. If it would exceed its limit, `out` is left unchanged.
-pub fn append(messages: &[Message], out: &mut BytesMut) -> Result<(), EncodeError> {
+pub fn append_frame(messages: &[Message], out: &mut BytesMut) -> Result<(), EncodeError> {
     if let [message] = messages {
-        return wire::append(message, out);
+        return wire::append_frame(message, out);
     }
     // Client requests and responses omit optional fields, so they must be encoded with field names.
     frame::append_list(out, PEER_BATCH, messages, |message| {

@@ -10,15 +10,15 @@ pub struct RpcId(pub u64);
 
 impl RpcId {
     /// The number of low bits that identify the sending operation. The high bits count its request rounds.
-    pub(crate) const OPERATION_BITS: u32 = 48;
+    pub(crate) const OPERATION_ID_BITS: u32 = 48;
 
     /// Returns the id for the same operation's next round of requests. Ids repeat after 65,536 rounds.
-    pub(crate) const fn next_round(self) -> Self {
-        Self(self.0.wrapping_add(1 << Self::OPERATION_BITS))
+    pub(crate) const fn next_round_id(self) -> Self {
+        Self(self.0.wrapping_add(1 << Self::OPERATION_ID_BITS))
     }
 
     /// Returns the same operation's id 32,768 rounds away, which is least likely to collide with this one.
-    pub(crate) const fn farthest_round(self) -> Self {
+    pub(crate) const fn most_distant_round_id(self) -> Self {
         Self(self.0 ^ 1 << 63)
     }
 }
@@ -78,7 +78,7 @@ pub struct Principal {
 
 impl Principal {
     /// Returns a principal for a node's own requests. Grants and revocations do not apply to it.
-    pub fn internal(name: impl Into<String>, role: Role) -> Self {
+    pub fn for_internal_request(name: impl Into<String>, role: Role) -> Self {
         Self {
             name: name.into(),
             role,
@@ -99,7 +99,7 @@ pub struct TraceParent {
 
 /// A replica's state of a key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ReplicaState {
+pub enum ReplicaKeyState {
     /// The replica has no record of the key.
     Absent,
     /// The replica's record, in the format of `storage::format`.

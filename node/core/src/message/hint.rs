@@ -94,7 +94,7 @@ impl HintMessage {
                 records.sum()
             }
             Self::Count => 0,
-            Self::Counted(HintCounts { by_owner: kept, .. }) => 60 * kept.len(),
+            Self::Counted(HintCounts { by_owner, .. }) => 60 * by_owner.len(),
         }
     }
 }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use quorate_wire::{CompactionStatus, JobProgress, LossReport, LostRange, SlowRequest, TopReport};
 use serde::{Deserialize, Serialize};
 
-use crate::model::transfer_share::TransferShare;
+use crate::model::transfer_time_share::TransferShare;
 
 /// Maximum number of quarantined records in one page, and in one request to discard them.
 pub const QUARANTINE_ITEMS_MAX: usize = 128;
@@ -74,14 +74,14 @@ pub struct DiscardQuarantined {
 
 /// A request for a node's slow and failed requests.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AskSlow {
+pub struct AskSlowLog {
     /// Maximum number of requests to report.
     pub limit: u32,
 }
 
-/// A request to accept that records are permanently lost. Needs the format gate `GAP_REPORTS`.
+/// A request to accept that records are permanently lost. Needs the format gate `LOST_RANGE_REPORTS_GATE`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AcceptLoss {
+pub struct AcceptDataLoss {
     /// The token ranges to stop recovering. If empty, the node only reports its losses.
     pub ranges: Vec<LostRange>,
 }
@@ -125,12 +125,12 @@ pub enum MaintenanceMessage {
     /// The response to `AskTop`.
     Top(Box<TopReport>),
     /// Asks for the receiver's slow and failed requests.
-    AskSlow(AskSlow),
-    /// The response to `AskSlow`.
+    AskSlow(AskSlowLog),
+    /// The response to `AskSlowLog`.
     Slow(Vec<SlowRequest>),
     /// Asks a node to stop trying to recover the records that it has lost.
-    AcceptLoss(AcceptLoss),
-    /// The response to `AcceptLoss`.
+    AcceptLoss(AcceptDataLoss),
+    /// The response to `AcceptDataLoss`.
     Losses(LossReport),
 }
 
@@ -158,7 +158,7 @@ impl MaintenanceMessage {
             Self::Top(top) => {
                 64 * (top.keys.len() + top.buckets.len() + top.users.len() + top.largest.len())
             }
-            Self::AcceptLoss(AcceptLoss { ranges })
+            Self::AcceptLoss(AcceptDataLoss { ranges })
             | Self::Losses(LossReport { lost: ranges, .. }) => 96 * ranges.len(),
             Self::Slow(requests) => 192 * requests.len(),
         }

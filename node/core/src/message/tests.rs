@@ -16,15 +16,15 @@ use quorate_wire::{
 use self::samples::{record_key, samples};
 use crate::{
     message::{
-        BucketId, ForwardRequest, Message, Principal, ReplicaState, Role, RpcId, TraceParent,
+        BucketId, ForwardRequest, Message, Principal, ReplicaKeyState, Role, RpcId, TraceParent,
         WriteAck,
         anti_entropy::{SubtreeHash, TreeMessage},
-        fetch::FetchReply,
-        range::{RangePage, Row},
+        fetch_record::FetchReply,
+        range_read::{RangePage, Row},
         wire::{decode, decode_frame, encode},
     },
     model::gc_epoch::GcEpoch,
-    storage::{RecordKey, merkle_trie::Prefix},
+    storage::{RecordKey, merkle_trie::TokenPrefix},
 };
 
 /// The frame of each sample in hex, one on each line. A line that changes is a change of the
@@ -139,7 +139,7 @@ fn huge_lengths_and_deep_nesting_are_rejected() {
 #[test]
 fn invalid_merkle_prefix_is_rejected() {
     for (depth, bits) in [(29, 0), (8, 256), (255, 1)] {
-        let prefix = Prefix { depth, bits };
+        let prefix = TokenPrefix { depth, bits };
         let body = TreeMessage::CompareHashes {
             epoch: RingEpoch::FIRST,
             placement: Placement::new(3),
@@ -171,9 +171,9 @@ fn messages() -> impl Strategy<Value = Message> {
                 digest: state % 3 == 1 && gc_epoch % 2 == 1,
                 gc_epoch: GcEpoch::new(gc_epoch),
                 state: match state % 3 {
-                    0 => ReplicaState::Absent,
-                    1 => ReplicaState::Present(record),
-                    _ => ReplicaState::Unreadable,
+                    0 => ReplicaKeyState::Absent,
+                    1 => ReplicaKeyState::Present(record),
+                    _ => ReplicaKeyState::Unreadable,
                 },
                 accepted: false,
             },
@@ -190,11 +190,11 @@ fn messages() -> impl Strategy<Value = Message> {
         prop::collection::vec(row, 0..5),
         prop::option::of(bytes()),
     );
-    let page = page.prop_map(|(id, rows, stop)| Message::RangePage {
+    let page = page.prop_map(|(id, rows, last_key)| Message::RangePage {
         id: RpcId(id),
         page: Box::new(Ok(RangePage {
             rows,
-            last_key: stop,
+            last_key,
             extra: None,
         })),
     });
@@ -202,7 +202,7 @@ fn messages() -> impl Strategy<Value = Message> {
     let forward = forward.prop_map(|((id, budget, timeout_ms), name, value)| {
         Message::Forward(ForwardRequest {
             id: RpcId(id),
-            principal: Principal::internal(name, Role::Admin),
+            principal: Principal::for_internal_request(name, Role::Admin),
             bucket: BucketId(1),
             time_left: Duration::from_micros(u64::from(budget)),
             trace: (id % 2 == 0).then(|| {

@@ -16,7 +16,7 @@ pub mod kind {
     /// The first frame of a node that wants to join.
     pub const JOIN: u16 = 231;
     /// The response to a `JOIN` frame.
-    pub const WELCOME: u16 = 232;
+    pub const JOIN_RESPONSE: u16 = 232;
 }
 
 /// Why bytes could not be decoded as a message.
@@ -34,14 +34,14 @@ pub enum BadMessage {
 }
 
 /// Appends a message as one frame. If the frame would exceed its limit, `out` is left unchanged.
-pub fn append(message: &Message, out: &mut BytesMut) -> Result<(), EncodeError> {
+pub fn append_frame(message: &Message, out: &mut BytesMut) -> Result<(), EncodeError> {
     frame::append(out, PEER_MESSAGE, 0, message)
 }
 
 /// Encodes a message as one frame.
 pub fn encode(message: &Message) -> Result<Bytes, EncodeError> {
     let mut out = BytesMut::with_capacity(256);
-    append(message, &mut out)?;
+    append_frame(message, &mut out)?;
     Ok(out.freeze())
 }
 
@@ -61,7 +61,7 @@ pub fn decode(bytes: &Bytes) -> Result<Message, BadMessage> {
 /// Parses `bytes` as a frame. Fails unless they contain exactly one valid frame.
 pub fn parse_single_frame(bytes: &Bytes) -> Result<Frame, BadMessage> {
     let mut reader = FrameReader::new();
-    reader.feed(bytes.clone());
+    reader.push_bytes(bytes.clone());
     let frame = reader.next_frame()?.ok_or(BadMessage::NotOneFrame)?;
     if !reader.is_at_boundary() {
         return Err(BadMessage::NotOneFrame);

@@ -14,7 +14,7 @@ pub struct FormatGate {
 }
 
 impl FormatGate {
-    const fn v3(feature: &'static str) -> Self {
+    const fn since_v3(feature: &'static str) -> Self {
         Self {
             min_version: ClusterVersion::V3,
             feature,
@@ -23,7 +23,7 @@ impl FormatGate {
 
     /// True if a cluster at `version` may use this format.
     #[must_use]
-    pub fn is_open(self, version: ClusterVersion) -> bool {
+    pub fn is_enabled_at(self, version: ClusterVersion) -> bool {
         self.min_version <= version
     }
 
@@ -32,16 +32,16 @@ impl FormatGate {
     /// # Errors
     ///
     /// `invalid_argument`, with the advice to finalize the upgrade.
-    pub fn require(self, version: ClusterVersion) -> Result<(), ErrorBody> {
-        if self.is_open(version) {
+    pub fn require_enabled(self, version: ClusterVersion) -> Result<(), ErrorBody> {
+        if self.is_enabled_at(version) {
             return Ok(());
         }
         let Self {
-            min_version: since,
+            min_version,
             feature,
         } = self;
         let message = format!(
-            "{feature} needs cluster version {since}, but this cluster is at version {version}"
+            "{feature} needs cluster version {min_version}, but this cluster is at version {version}"
         );
         Err(ErrorBody::new(ErrorCode::InvalidArgument, message)
             .not_applied()
@@ -50,11 +50,13 @@ impl FormatGate {
 }
 
 /// Gates the field of a progress report that explains why transfers are stalled.
-pub const TRANSFER_STALLS: FormatGate = FormatGate::v3("reporting why a transfer is stalled");
+pub const TRANSFER_STALLS_GATE: FormatGate =
+    FormatGate::since_v3("reporting why a transfer is stalled");
 
 /// Gates the reporting of lost token ranges in transfers, and the `AcceptLoss` message.
-pub const GAP_REPORTS: FormatGate = FormatGate::v3("accepting a loss through another node");
+pub const LOST_RANGE_REPORTS_GATE: FormatGate =
+    FormatGate::since_v3("accepting a loss through another node");
 
 /// Gates the cause, problem and advice fields in the error response to a forwarded write.
-pub const ERROR_CAUSES: FormatGate =
-    FormatGate::v3("reporting the cause of an error to another node");
+pub const ERROR_CAUSES_GATE: FormatGate =
+    FormatGate::since_v3("reporting the cause of an error to another node");

@@ -17,7 +17,7 @@ use quorate_ring::RingEpoch;
 use serde::{Deserialize, Serialize};
 
 /// Set if garbage collection raised the GC epoch; clear if the suspension of a member did.
-const RAISED_BY_GC: u64 = 1 << 31;
+const RAISED_BY_GC_FLAG: u64 = 1 << 31;
 
 /// The fencing token for tombstone GC in one slot (1/256 of the token space). It never decreases.
 ///
@@ -45,7 +45,7 @@ impl GcEpoch {
 
     /// Returns the lowest GC epoch of a ring epoch. It is above all those of earlier ring epochs.
     #[must_use]
-    pub const fn first_in(ring: RingEpoch) -> Self {
+    pub const fn first_in_ring_epoch(ring: RingEpoch) -> Self {
         Self(ring.get() << 32)
     }
 
@@ -57,8 +57,8 @@ impl GcEpoch {
     /// Returns the ring epoch of the last GC round. A node that has left the ring uses it to decide whether
     /// its records may still be merged.
     pub(crate) const fn last_gc_ring_epoch(self) -> RingEpoch {
-        if self.0 & RAISED_BY_GC == 0 {
-            RingEpoch::new(self.0 & (RAISED_BY_GC - 1))
+        if self.0 & RAISED_BY_GC_FLAG == 0 {
+            RingEpoch::new(self.0 & (RAISED_BY_GC_FLAG - 1))
         } else {
             self.ring_epoch()
         }
@@ -66,12 +66,17 @@ impl GcEpoch {
 
     /// Returns the GC epoch for the next GC round, which runs in ring epoch `ring`.
     pub(crate) fn next(self, ring: RingEpoch) -> Self {
-        Self(self.0.saturating_add(1).max(Self::first_in(ring).0) | RAISED_BY_GC)
+        Self(
+            self.0
+                .saturating_add(1)
+                .max(Self::first_in_ring_epoch(ring).0)
+                | RAISED_BY_GC_FLAG,
+        )
     }
 
     /// Returns the GC epoch that follows the suspension of a member in `ring`.
-    pub(crate) const fn after_suspension(self, ring: RingEpoch) -> Self {
-        Self(Self::first_in(ring).0 | self.last_gc_ring_epoch().get())
+    pub(crate) const fn after_member_suspension(self, ring: RingEpoch) -> Self {
+        Self(Self::first_in_ring_epoch(ring).0 | self.last_gc_ring_epoch().get())
     }
 }
 

@@ -89,13 +89,11 @@ impl<K: Copy + Ord, T> IndexedQueue<K, T> {
     /// Empties the queue, and returns its items in order.
     pub(crate) fn drain(&mut self) -> impl Iterator<Item = T> + use<K, T> {
         let Self {
-            front,
-            by_position: rest,
-            ..
+            front, by_position, ..
         } = std::mem::replace(self, Self::new());
         front
             .into_iter()
-            .chain(rest.into_values())
+            .chain(by_position.into_values())
             .map(|(_, item)| item)
     }
 

@@ -2,19 +2,21 @@
 //!
 //! Only objects are parsed into trees. Arrays and scalars are kept as text, so numbers lose no precision.
 
-mod conflicts;
 mod reader;
+mod restore_conflicts;
 #[cfg(test)]
-pub(crate) mod sample;
+pub(crate) mod test_documents;
 #[cfg(test)]
 mod tests;
 mod tree;
 
 pub use self::{
-    conflicts::conflict_layers,
     reader::{BadDocument, DEPTH_MAX, FIELDS_MAX, NAME_BYTES_MAX, parse, parse_with_limit},
-    tree::{Json, Object, content_type, count_fields, merge_patch, pointer, render, write_name},
+    restore_conflicts::conflicts_to_documents,
+    tree::{
+        Json, Object, content_type, count_fields, json_pointer, merge_patch, render, write_name,
+    },
 };
 
 /// A put may exceed the field limit by this factor, to write back a document that has grown through merges.
-pub const OVERSIZE_FACTOR: u8 = 4;
+pub const FIELD_LIMIT_SLACK_FACTOR: u8 = 4;

@@ -7,7 +7,7 @@ use std::fmt;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use quorate_ring::NodeId;
-use quorate_wire::name;
+use quorate_wire::record_name;
 use serde::{Deserialize, Deserializer, Serialize, de::Error as _};
 
 /// Longer keys from a peer or the disk are rejected as malformed, because a very long one would make the
@@ -20,12 +20,12 @@ pub struct BucketId(pub u64);
 
 impl BucketId {
     /// Set in the id of a sorted bucket, so that a record key can be parsed without looking up its bucket.
-    pub const SORTED: u64 = 1 << 52;
+    pub const SORTED_BUCKET_FLAG: u64 = 1 << 52;
 
     /// True if the bucket's keys are collections of items.
     #[must_use]
-    pub const fn is_sorted(self) -> bool {
-        self.0 & Self::SORTED != 0
+    pub const fn is_sorted_bucket(self) -> bool {
+        self.0 & Self::SORTED_BUCKET_FLAG != 0
     }
 }
 
@@ -41,7 +41,7 @@ pub struct RecordKey {
     /// The bucket.
     #[serde(rename = "b")]
     pub bucket: BucketId,
-    /// The key that the client chose. In a sorted bucket, the [name](name::encode_item) of the item.
+    /// The key that the client chose. In a sorted bucket, the [name](record_name::encode_item) of the item.
     #[serde(rename = "k", deserialize_with = "deserialize_bounded_key")]
     pub key: Bytes,
 }
@@ -63,15 +63,15 @@ impl RecordKey {
 
     /// Returns a lower bound of all records with this token. No record has this key.
     #[must_use]
-    pub const fn first(token: u64) -> Self {
+    pub const fn token_lower_bound(token: u64) -> Self {
         Self::new(token, BucketId(0), Bytes::new())
     }
 
     /// Returns the client's key, and the sort key, which is empty unless the bucket is sorted.
     #[must_use]
-    pub fn parts(&self) -> (Bytes, Bytes) {
-        if self.bucket.is_sorted() {
-            name::split_item(&self.key)
+    pub fn key_and_sort_key(&self) -> (Bytes, Bytes) {
+        if self.bucket.is_sorted_bucket() {
+            record_name::split_item(&self.key)
         } else {
             (self.key.clone(), Bytes::new())
         }
@@ -118,7 +118,7 @@ impl RecordKey {
 
     /// Reverses [`hint_store_key`](Self::hint_store_key), and also returns the hint's owner.
     #[must_use]
-    pub fn parse_hint(store_key: &Bytes) -> Option<(NodeId, Self)> {
+    pub fn parse_hint_store_key(store_key: &Bytes) -> Option<(NodeId, Self)> {
         let (owner, rest) = store_key.split_first_chunk()?;
         let key = Self::parse(&store_key.slice_ref(rest))?;
         Some((NodeId::new(u64::from_be_bytes(*owner)), key))
@@ -148,7 +148,7 @@ impl fmt::Display for RecordKey {
             Ok(text) if text.len() <= 64 => format!("{text:?}"),
             Ok(_) | Err(_) => format!("of {} bytes", bytes.len()),
         };
-        let (key, sort) = self.parts();
+        let (key, sort) = self.key_and_sort_key();
         f.write_str(&show(&key))?;
         if !sort.is_empty() {
             write!(f, " with sort key {}", show(&sort))?;
@@ -180,14 +180,14 @@ mod tests {
     #[test]
     fn store_keys_sort_by_token_and_round_trip() {
         let low = RecordKey::new(1, BucketId(u64::MAX), "z".into());
-        let high = RecordKey::first(2);
+        let high = RecordKey::token_lower_bound(2);
         assert!(low < high && low.store_key() < high.store_key());
         assert_eq!(RecordKey::parse(&low.store_key().slice(..15)), None);
         for key in [low, high] {
             assert_eq!(RecordKey::parse(&key.store_key()), Some(key.clone()));
             let owner = NodeId::new(7);
             assert_eq!(
-                RecordKey::parse_hint(&key.hint_store_key(owner)),
+                RecordKey::parse_hint_store_key(&key.hint_store_key(owner)),
                 Some((owner, key))
             );
         }
@@ -195,7 +195,10 @@ mod tests {
 
     #[test]
     fn oversized_record_key_fails_to_decode() {
-        let longest_item = name::encode_item(&[0; name::KEY_BYTES_MAX], &[0; name::SORT_BYTES_MAX]);
+        let longest_item = record_name::encode_item(
+            &[0; record_name::KEY_BYTES_MAX],
+            &[0; record_name::SORT_BYTES_MAX],
+        );
         for (key, is_valid) in [(longest_item, true), (vec![0; 1 << 16].into(), false)] {
             let key = RecordKey::new(1, BucketId(1), key);
             let sent = rmp_serde::to_vec_named(&key).unwrap();

@@ -16,7 +16,7 @@ use quorate_ring::{NodeId, Partition, Placement, Ring, SiteOwners};
 use quorate_wire::BucketInfo;
 use smallvec::SmallVec;
 
-pub use self::threshold::{BucketDefaults, QuorumSettings, Threshold};
+pub use self::threshold::{InheritedFromBucket, QuorumSettings, Threshold};
 use crate::model::versions::mode;
 
 /// A short list of nodes, such as the owners of a key.
@@ -40,12 +40,12 @@ pub struct Quorum {
 impl Quorum {
     /// Counts the votes of the owners that have `agreed`, and of the fallbacks for each group of owners.
     /// Returns `None` if the quorum is met, and otherwise what it lacks.
-    pub fn shortfall_by<'s>(
+    pub fn shortfall_with_fallbacks<'s>(
         &self,
         agreed: impl Fn(NodeId) -> bool,
         usable_fallbacks: impl Fn(&[NodeId]) -> SloppyFallbacks<'s>,
     ) -> Option<Shortfall<'_>> {
-        self.groups().find_map(|(threshold, owners)| {
+        self.voter_groups().find_map(|(threshold, owners)| {
             let n = owners.len();
             let primaries = count_votes(owners, &agreed);
             let replaced = match usable_fallbacks(owners) {
@@ -75,18 +75,18 @@ impl Quorum {
         agreed: impl Fn(NodeId) -> bool,
         usable_fallbacks: SloppyFallbacks<'_>,
     ) -> Option<Shortfall<'_>> {
-        self.shortfall_by(agreed, |_| usable_fallbacks)
+        self.shortfall_with_fallbacks(agreed, |_| usable_fallbacks)
     }
 
     /// True if enough owners have agreed, without any fallback.
     #[must_use]
     pub fn is_met(&self, agreed: impl Fn(NodeId) -> bool) -> bool {
-        self.is_met_with(agreed, SloppyFallbacks::NONE)
+        self.is_met_with_fallbacks(agreed, SloppyFallbacks::NONE)
     }
 
     /// True if enough owners have agreed, themselves or through fallbacks.
     #[must_use]
-    pub fn is_met_with(
+    pub fn is_met_with_fallbacks(
         &self,
         agreed: impl Fn(NodeId) -> bool,
         usable_fallbacks: SloppyFallbacks<'_>,
@@ -102,7 +102,7 @@ impl Quorum {
 
     /// True if the owners that have agreed satisfy PR or PW.
     pub(crate) fn has_enough_primaries(&self, agreed: impl Fn(NodeId) -> bool) -> bool {
-        self.groups().all(|(threshold, owners)| {
+        self.voter_groups().all(|(threshold, owners)| {
             count_votes(owners, &agreed) >= threshold.primary_votes_needed(owners.len())
         })
     }
@@ -121,9 +121,9 @@ impl Quorum {
         placement: Placement,
     ) -> Self {
         let replicas = ring
-            .site_counts(placement)
+            .replicas_per_site(placement)
             .fold(0, |sum: u8, (_, count)| sum.saturating_add(count));
-        Self::of_groups(
+        Self::from_voter_groups(
             threshold,
             [(&ring.partition_owners(partition, placement)[..], replicas)],
         )
@@ -131,11 +131,11 @@ impl Quorum {
 
     /// Returns the quorum that must be met in each of these sites.
     #[must_use]
-    pub fn in_sites<'a>(
+    pub fn required_in_each_site<'a>(
         threshold: Threshold,
         sites: impl IntoIterator<Item = SiteOwners<'a>>,
     ) -> Self {
-        Self::of_groups(
+        Self::from_voter_groups(
             threshold,
             sites.into_iter().map(|site| (site.nodes, site.replicas)),
         )
@@ -150,22 +150,22 @@ impl Quorum {
         bucket: &BucketInfo,
         site: &str,
     ) -> Self {
-        if !mode::of(bucket).has_tunable_quorums() {
+        if !mode::bucket_rules(bucket).has_tunable_quorums() {
             return Self::new(threshold, ring, partition, bucket.placement());
         }
-        Self::in_sites(
+        Self::required_in_each_site(
             threshold,
-            ring.serving_owners(partition, bucket.placement(), site),
+            ring.owners_serving_site(partition, bucket.placement(), site),
         )
     }
 
     /// Returns the quorum that needs every one of these nodes.
     #[must_use]
-    pub fn all_of(nodes: impl IntoIterator<Item = NodeId>) -> Self {
-        Self::of_groups(Threshold::All, [(&Nodes::from_iter(nodes)[..], 0)])
+    pub fn requiring_all(nodes: impl IntoIterator<Item = NodeId>) -> Self {
+        Self::from_voter_groups(Threshold::All, [(&Nodes::from_iter(nodes)[..], 0)])
     }
 
-    fn of_groups<'a>(
+    fn from_voter_groups<'a>(
         threshold: Threshold,
         all: impl IntoIterator<Item = (&'a [NodeId], u8)>,
     ) -> Self {
@@ -182,7 +182,7 @@ impl Quorum {
             });
         }
         if groups.is_empty() {
-            return Self::all_of([]);
+            return Self::requiring_all([]);
         }
         Self {
             threshold,
@@ -196,7 +196,7 @@ impl Quorum {
     /// Returns a joint quorum for a ring change: it must be met among this quorum's owners, and
     /// also among the owners of `second`.
     #[must_use]
-    pub fn joint(mut self, second: Self) -> Self {
+    pub fn joint_with(mut self, second: Self) -> Self {
         debug_assert!(
             !self.is_joint() && !second.is_joint(),
             "a quorum spans at most two rings"
@@ -237,10 +237,10 @@ impl Quorum {
 
     /// Returns this quorum without PR or PW.
     #[must_use]
-    pub fn without_primaries(&self) -> Self {
+    pub fn without_primary_minimum(&self) -> Self {
         Self {
-            threshold: self.threshold.without_primaries(),
-            joint_threshold: self.joint_threshold.without_primaries(),
+            threshold: self.threshold.without_primary_minimum(),
+            joint_threshold: self.joint_threshold.without_primary_minimum(),
             ..self.clone()
         }
     }
@@ -282,17 +282,17 @@ impl Quorum {
     /// True if the quorum needs a majority of the owners in each of its sites and rings.
     #[must_use]
     pub fn is_majority(&self) -> bool {
-        self.groups()
+        self.voter_groups()
             .all(|(threshold, owners)| threshold.is_majority_of(owners.len()))
     }
 
     /// True if any two sets of owners that meet this quorum in its first site overlap, given that the key has
     /// all its replicas.
     #[must_use]
-    pub fn overlaps_itself(&self) -> bool {
+    pub fn any_two_quorums_overlap(&self) -> bool {
         let replicas = self.groups[0].replicas;
         self.threshold
-            .without_primaries()
+            .without_primary_minimum()
             .for_replica_count(replicas)
             .is_majority_of(replicas.into())
     }
@@ -333,10 +333,10 @@ impl Quorum {
     /// among the sites and rings, but ignores those whose owners have all agreed.
     #[must_use]
     pub fn primary_votes(&self, agreed: impl Fn(NodeId) -> bool) -> usize {
-        let incomplete = self.groups().filter_map(|(_, group)| {
+        let incomplete = self.voter_groups().filter_map(|(_, group)| {
             Some(count_votes(group, &agreed)).filter(|agreed| *agreed < group.len())
         });
-        let largest = self.groups().map(|(_, group)| group.len()).max();
+        let largest = self.voter_groups().map(|(_, group)| group.len()).max();
         incomplete.min().or(largest).unwrap_or(0)
     }
 
@@ -351,7 +351,7 @@ impl Quorum {
     }
 
     /// Returns the owners in each site and ring, with the threshold that they must reach by themselves.
-    fn groups(&self) -> impl Iterator<Item = (Threshold, &[NodeId])> {
+    fn voter_groups(&self) -> impl Iterator<Item = (Threshold, &[NodeId])> {
         self.groups.iter().map(|group| {
             let (threshold, nodes) = if group.in_other_ring {
                 (self.joint_threshold, &self.joint_owners)
@@ -371,7 +371,7 @@ impl Quorum {
         in_other_ring: bool,
         number: impl Fn(Threshold, &[NodeId]) -> usize,
     ) -> usize {
-        let groups = self.groups.iter().zip(self.groups());
+        let groups = self.groups.iter().zip(self.voter_groups());
         let of_ring = groups.filter(|(group, _)| group.in_other_ring == in_other_ring);
         of_ring
             .map(|(_, (threshold, owners))| number(threshold, owners))

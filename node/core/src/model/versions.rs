@@ -4,8 +4,8 @@
 //! everything seen. A merge of two version sets ([`VersionSet::merge`]) drops a version only if the
 //! other side has seen it and no longer holds it. Everything rests on one rule: *if a version vector covers
 //! (a, n), then the same state has seen every (a, m) with m < n*, either live or superseded.
-//! [`actor_rules`] decides when a node must stop using an actor, because it can no longer prove that
-//! rule. [`coordinate`] and [`receive`] are the only two functions that change a version set on a
+//! [`new_actor_rules`] decides when a node must stop using an actor, because it can no longer prove that
+//! rule. [`apply_client_write`] and [`merge_remote_state`] are the only two functions that change a version set on a
 //! replica.
 //!
 //! An [`Actor`] is the id of an entry in a version vector: a node and an *actor epoch*.
@@ -19,40 +19,41 @@
 //! for expiry, and to forget old operation ids. It never orders versions, except in last-write-wins buckets
 //! ([`HlcTimestamp`]).
 
-pub mod actor_rules;
+mod causal_context;
 pub(crate) mod codec;
-mod context;
 mod digest;
 mod dot;
 mod dot_allocation;
+mod hlc_timestamp;
+mod last_op_per_writer;
 pub mod mode;
-mod retry;
+pub mod new_actor_rules;
+mod retry_status;
 #[cfg(test)]
 pub(crate) mod tests;
-mod timestamp;
 mod version_set;
 mod version_vector;
 mod write_checks;
-mod writer_table;
 
 pub(crate) use digest::digest;
 pub use digest::listing_digest;
 pub(crate) use version_set::RecentOps;
 pub(crate) use write_checks::{Precondition, Rejection, WriteChecks};
 
-pub use actor_rules::NewActorRule;
-pub use context::{BadContext, Context, ContextKey, SEEN_OPS_MAX};
+pub use causal_context::{BadContext, Context, ContextMacKey, SEEN_OPS_MAX};
 pub use dot::{Actor, Dot, OpHash, OpId};
 pub use dot_allocation::{
-    ApplyOutcome, DotAllocator, EPOCH_LEASE, LeaseExhausted, MergeOutcome, ReceiveError,
-    VersionWrite, coordinate, coordinate_with_rule, receive, receive_with_rule,
+    ACTOR_EPOCHS_PER_LEASE, ApplyOutcome, DotAllocator, EpochLeaseExhausted, MergeOutcome,
+    RemoteMergeError, VersionWrite, apply_client_write, apply_write_with_actor_rule,
+    merge_remote_state, merge_with_actor_rule,
 };
+pub use hlc_timestamp::HlcTimestamp;
+pub use last_op_per_writer::{WRITER_RETENTION_MS, WRITERS_MAX};
 pub use mode::{counter, strong};
-pub use retry::RetryStatus;
-pub use timestamp::HlcTimestamp;
+pub use new_actor_rules::NewActorRule;
+pub use retry_status::RetryStatus;
 pub use version_set::{
-    Delta, EqualDotsDiffer, ModeState, RECENT_BURST_MS, RECENT_MAX, RECENT_MIN, RECENT_WINDOW_MS,
-    RecentOp, Sibling, VersionSet,
+    Delta, DotCollision, EXTRA_IDS_RETENTION_MS, ModeState, RECENT_MAX, RECENT_MIN,
+    RECENT_WINDOW_MS, RecentOp, Sibling, VersionSet,
 };
 pub use version_vector::VersionVector;
-pub use writer_table::{WRITER_RETENTION_MS, WRITERS_MAX};

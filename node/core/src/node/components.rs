@@ -8,34 +8,35 @@ use std::time::Duration;
 use quorate_gossip::Instant;
 
 use crate::{
-    cluster::{Cluster, options::Options},
+    cluster::{Cluster, node_options::Options},
     maintain::{
         agreement::{
-            Agreement, bulk_load_leases::BulkLoadLeases, fencing::Fencing, staging::Staging,
+            ConfigAgreement, bulk_load_leases::BulkLoadLeases, epoch_fencing::EpochFencing,
+            ring_change_staging::Staging,
         },
         anti_entropy::{AntiEntropy, site_lag::SiteLags},
+        corrupt_record_recovery::CorruptionTotals,
+        data_directory::directory_state::DirectoryState,
         expiry::Expiry,
         gc::TombstoneGc,
         hints::HintedHandoff,
-        lifecycle::directory_state::DirectoryState,
-        progress_reports::{ProgressReports, polling::ProgressPoller},
         rebalance::Rebalancer,
-        record_recovery::CorruptionTotals,
+        ring_change_reports::{ProgressReports, polling::ProgressPoller},
     },
     runtime::{
         derived_tables::{DerivedTable, DerivedTables, MaintenanceSchedule},
-        operation::Operations,
+        operation_table::Operations,
     },
     serve::{
-        feed::{log::FeedLogs, watchers::Watchers},
+        change_feed::{log::FeedLogs, watchers::Watchers},
         indexes::Indexes,
         put::forward::ForwardDedup,
-        range::server::RangeServer,
+        range_read::page_server::RangeServer,
     },
 };
 
 /// The time between two sweeps for expired entries.
-pub(super) const UPKEEP_INTERVAL: Duration = Duration::from_secs(2);
+pub(super) const EXPIRY_SWEEP_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The state machines of a node. Their common state is in `SharedState`.
 #[derive(Debug)]
@@ -65,10 +66,10 @@ pub(crate) struct Components {
     /// The life cycle of the data directory, which the members may reject as outdated.
     pub(crate) directory: DirectoryState,
     /// Chooses and stores the next cluster configuration.
-    pub(crate) agreement: Agreement,
+    pub(crate) agreement: ConfigAgreement,
     pub(crate) staging: Staging,
     pub(crate) leases: BulkLoadLeases,
-    pub(crate) fencing: Fencing,
+    pub(crate) fencing: EpochFencing,
     /// The progress that the other members have reported.
     pub(crate) reports: ProgressReports,
     pub(crate) polling: ProgressPoller,
@@ -110,16 +111,16 @@ impl Components {
             expiry: Expiry::new(stored.due_work_state.as_ref(), now),
             gc: TombstoneGc::new(now),
             directory: DirectoryState::new(identity, now),
-            agreement: Agreement::new(&stored, cluster),
+            agreement: ConfigAgreement::new(&stored, cluster),
             staging: Staging::new(stored.staged, cluster.config.epoch),
             leases: BulkLoadLeases::default(),
-            fencing: Fencing::default(),
-            reports: ProgressReports::new(cluster, rebalance.is_clean()),
+            fencing: EpochFencing::default(),
+            reports: ProgressReports::new(cluster, rebalance.holds_only_owned_records()),
             polling: ProgressPoller::default(),
             rebalance,
             corruption_totals: CorruptionTotals::default(),
             compaction_requested: 0,
-            next_upkeep: now + UPKEEP_INTERVAL,
+            next_upkeep: now + EXPIRY_SWEEP_INTERVAL,
             store_failed: false,
         }
     }

@@ -1,7 +1,7 @@
 //! A single node for unit tests, with its peers, disk and clock controlled by the test.
 //!
 //! The peers are up and accept the node's registration; the test must supply their other responses. The disk
-//! completes each write unless the test delays it. Use [`shared`] to test a component without a node.
+//! completes each write unless the test delays it. Use [`shared_state`] to test a component without a node.
 
 #![allow(
     clippy::wildcard_enum_match_arm,
@@ -9,7 +9,7 @@
 )]
 
 mod disk;
-pub(crate) mod ranges;
+pub(crate) mod range_reads;
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -21,7 +21,8 @@ use std::{
 use bytes::Bytes;
 use quorate_gossip::{Config as GossipConfig, Instant, MemberState, MemberUpdate, MessageKind};
 use quorate_ring::{
-    ClusterConfig, Member, NodeId, NodeUuid, Partitions, Ring, RingDecodeError, RingEpoch, Voter,
+    ClusterConfig, Member, NodeId, NodeUuid, PartitionCount, Ring, RingDecodeError, RingEpoch,
+    Voter,
 };
 use quorate_wire::{
     GetReply, GetRequest, NodeStatus, Request, Response, RingRequest, RingStatus, WriteReply,
@@ -31,39 +32,40 @@ use quorate_wire::{
 use crate::{
     cluster::{Cluster, pending_members::META_MEMBERS_KEY},
     effect::{
-        api::{KnownMembers, Moment, Output, RequestId},
-        event::Event,
+        node_io::{ClockReading, KnownMembers, Output, RequestId},
+        observability_event::Event,
         outbox::Outbox,
     },
     message::{
-        AnnounceResponse, Message, Principal, Role, RpcId, WriteAck, handoff::HandoffReceipt,
-        range::Row, ring::RingMessage,
+        DataDirAnnounceResponse, Message, Principal, Role, RpcId, WriteAck,
+        handoff::HandoffReceipt, range_read::Row, ring_change::RingMessage,
     },
     model::{
         limits::Limits,
         versions::{
-            ContextKey, VersionSet, VersionVector,
-            tests::sample::{dot_allocator, put},
+            ContextMacKey, VersionSet, VersionVector,
+            tests::fixtures::{dot_allocator, put},
         },
     },
-    node::{Node, Options, StoredRing},
+    node::{Node, Options, StoredClusterState},
     runtime::context::SharedState,
     storage::{
-        BucketId, Command, Completion, RecordKey, Table, Unreadable, Write, chunks,
-        format::{self, Record},
-        identity::{
+        BucketId, Command, Completion, RecordKey, Table, Unreadable, Write,
+        data_dir_identity::{
             self, Identity, Incarnations, META_IDENTITY_KEY,
-            incarnation_table::{DirectoryVerdict, META_INCARNATIONS_KEY},
+            member_incarnations::{DataDirVerdict, META_INCARNATIONS_KEY},
         },
-        quarantine::QUARANTINE_PREFIX,
+        format::{self, Record},
+        record_chunks,
         scan::bucket_of,
+        stale_record_quarantine::QUARANTINE_PREFIX,
     },
 };
 
 /// The UUID of the tested node's data directory at its first start.
 pub(crate) const OWN_UUID: NodeUuid = NodeUuid::new(1);
 const START_MS: u64 = 1_750_000_000_000;
-const START: Moment = Moment {
+const START_TIME: ClockReading = ClockReading {
     mono: Instant::START,
     wall_ms: START_MS,
 };
@@ -71,7 +73,7 @@ const START: Moment = Moment {
 /// The node under test, `n1`, with simulated peers, disk and clock.
 pub(crate) struct Fixture {
     pub(crate) node: Node,
-    pub(crate) now: Moment,
+    pub(crate) now: ClockReading,
     members: usize,
     disk: BTreeMap<(Table, Bytes), Bytes>,
     /// Completions that the simulated disk withholds until the test releases them.
@@ -80,7 +82,7 @@ pub(crate) struct Fixture {
     pub(crate) is_disk_full: bool,
     /// How many records of each bucket the scans have returned.
     pub(crate) scanned: BTreeMap<BucketId, usize>,
-    /// True if `hold_disk` withholds the completions of reads as well.
+    /// True if `hold_disk_completions` withholds the completions of reads as well.
     pub(crate) holds_reads: bool,
     /// True while scans of records fail.
     pub(crate) fails_scans: bool,
@@ -96,13 +98,13 @@ pub(crate) struct Fixture {
     replies: BTreeMap<u64, Response>,
     request_count: u64,
     /// The simulated peers' verdict on the node's data directory; `None` if they do not respond.
-    pub(crate) directory_verdict: Option<DirectoryVerdict>,
+    pub(crate) directory_verdict: Option<DataDirVerdict>,
     /// The epoch that the peers report when they respond to an announcement.
     pub(crate) peers_epoch: RingEpoch,
 }
 
-pub(crate) fn node(number: usize) -> NodeId {
-    NodeId::of_name(&format!("n{number}"))
+pub(crate) fn node_id(number: usize) -> NodeId {
+    NodeId::from_name(&format!("n{number}"))
 }
 
 pub(crate) fn member(number: usize) -> Member {
@@ -111,38 +113,38 @@ pub(crate) fn member(number: usize) -> Member {
 }
 
 /// Returns the options for the first start of node `n1`, in a ring of `members` nodes.
-fn options(members: usize) -> Options {
-    let partitions = Partitions::new(64).expect("a power of two");
+fn node_options(members: usize) -> Options {
+    let partitions = PartitionCount::new(64).expect("a power of two");
     let members = (1..=members).map(member).collect();
     let ring = Ring::initial(members, partitions, 7, 3).expect("there are members");
     Options {
-        me: node(1),
+        me: node_id(1),
         initial_ring: Arc::new(ring),
-        stored_ring: StoredRing::default(),
+        stored_ring: StoredClusterState::default(),
         cluster_id: 1,
         cluster_name: "test".to_owned(),
-        context_key: ContextKey::new([1; 32]),
+        context_key: ContextMacKey::new([1; 32]),
         identity: Identity {
             cluster: 1,
-            node: node(1),
+            node: node_id(1),
             uuid: OWN_UUID,
             boot_count: 1,
             total_starts: 1,
             lease_start: 1,
             lease_end: 1 << 20,
             rebuilding: false,
-            incarnations: Incarnations::default().with_next(1),
+            incarnations: Incarnations::default().with_next_incarnation(1),
         },
         durable_writes: true,
         limits: Limits::default(),
-        gossip: GossipConfig::local(),
+        gossip: GossipConfig::for_localhost(),
         seed: 1,
     }
 }
 
 /// Builds the shared state of node `n1`, to test one component without the others.
-pub(crate) fn shared(members: usize) -> SharedState {
-    SharedState::new(&options(members), START).expect("there is no stored catalogue")
+pub(crate) fn shared_state(members: usize) -> SharedState {
+    SharedState::new(&node_options(members), START_TIME).expect("there is no stored catalogue")
 }
 
 /// Returns the record key of `key` in the default bucket.
@@ -154,7 +156,7 @@ pub(crate) fn record_key(cluster: &Cluster, key: &str) -> RecordKey {
 
 /// Encodes a record that holds these versions of the key.
 pub(crate) fn record(key: &RecordKey, version_set: VersionSet) -> Bytes {
-    format::encode(key, &Record::of(version_set))
+    format::encode(key, &Record::from_version_set(version_set))
 }
 
 /// Drains the outbox and returns the messages in it. Drops all other outputs.
@@ -170,33 +172,33 @@ pub(crate) fn sent_messages(out: &mut Outbox) -> Vec<(NodeId, Message)> {
 /// Returns the configuration that results from a completed ring change to these members.
 pub(crate) fn stable_config(config: &ClusterConfig, members: &[usize]) -> ClusterConfig {
     let uuid = |_| NodeUuid::ANY;
-    moving_config(config, members)
-        .switch_reads(uuid)
+    ring_change_config(config, members)
+        .switch_reads_to_new_ring(uuid)
         .complete_change(uuid)
 }
 
 /// The configuration after `config`, in which data moves to a ring with these members.
-pub(crate) fn moving_config(config: &ClusterConfig, members: &[usize]) -> ClusterConfig {
+pub(crate) fn ring_change_config(config: &ClusterConfig, members: &[usize]) -> ClusterConfig {
     let members = members.iter().copied().map(member).collect();
-    let ring = config.ring.successor(members).expect("there are members");
+    let ring = config.ring.next_ring(members).expect("there are members");
     config.begin_change(ring, Vec::new(), "test".to_owned(), |_| NodeUuid::ANY)
 }
 
 impl Fixture {
     /// Starts node `n1` in a ring of `members` nodes, and lets its peers accept its data directory.
     pub(crate) fn new(members: usize) -> Self {
-        Self::with_verdict(members, Some(DirectoryVerdict::Accepted))
+        Self::with_directory_verdict(members, Some(DataDirVerdict::Accepted))
     }
 
-    pub(crate) fn with_verdict(
+    pub(crate) fn with_directory_verdict(
         members: usize,
-        directory_verdict: Option<DirectoryVerdict>,
+        directory_verdict: Option<DataDirVerdict>,
     ) -> Self {
-        let options = options(members);
-        let identity = options.identity.to_write();
+        let options = node_options(members);
+        let identity = options.identity.to_store_write();
         let mut fixture = Self {
-            node: Node::new(options, START).expect("there is no stored catalogue"),
-            now: START,
+            node: Node::new(options, START_TIME).expect("there is no stored catalogue"),
+            now: START_TIME,
             members,
             disk: BTreeMap::new(),
             held_completions: None,
@@ -214,10 +216,10 @@ impl Fixture {
             peers_epoch: RingEpoch::FIRST,
             directory_verdict,
         };
-        fixture.write(vec![identity]);
+        fixture.write_to_disk(vec![identity]);
         fixture.drain_outputs();
         fixture.advance_ms(500);
-        if directory_verdict == Some(DirectoryVerdict::Accepted) && members > 1 {
+        if directory_verdict == Some(DataDirVerdict::Accepted) && members > 1 {
             fixture.register_directories();
         }
         fixture.sent.clear();
@@ -228,12 +230,12 @@ impl Fixture {
     /// Makes the node adopt a configuration that lists each member's data directory, as a new cluster does.
     pub(crate) fn register_directories(&mut self) {
         let voters = (1..=self.members).map(|number| Voter {
-            node: node(number),
+            node: node_id(number),
             uuid: NodeUuid::new(number as u128),
         });
         let voters: Vec<Voter> = voters.collect();
-        let config = self.config().with_directories(&voters, "named".to_owned());
-        self.adopt(&config);
+        let config = self.config().with_data_dir_ids(&voters, "named".to_owned());
+        self.adopt_config(&config);
     }
 
     /// Restarts the node on the same disk.
@@ -242,10 +244,15 @@ impl Fixture {
         let meta = |key| disk.get(&(Table::Meta, Bytes::from_static(key))).cloned();
         let stored = meta(META_IDENTITY_KEY).expect("it was stored at the first start");
         let random = u128::from(self.now.mono.as_nanos()) << 64 | 7;
-        let (identity, writes) =
-            identity::for_startup(Some(&stored), 1, node(1), false, NodeUuid::new(random))
-                .expect("it is readable");
-        let stored_ring = StoredRing::read(|key| Ok::<_, RingDecodeError>(meta(key)));
+        let (identity, writes) = data_dir_identity::identity_for_startup(
+            Some(&stored),
+            1,
+            node_id(1),
+            false,
+            NodeUuid::new(random),
+        )
+        .expect("it is readable");
+        let stored_ring = StoredClusterState::read(|key| Ok::<_, RingDecodeError>(meta(key)));
         let known = KnownMembers {
             configured: Vec::new(),
             stored: meta(META_MEMBERS_KEY),
@@ -256,9 +263,9 @@ impl Fixture {
             identity,
             stored_ring: stored_ring.expect("it is readable"),
             seed: identity.boot_count,
-            ..options(self.members)
+            ..node_options(self.members)
         };
-        self.write(writes);
+        self.write_to_disk(writes);
         self.held_completions = None;
         self.node = Node::new(options, self.now).expect("the catalogue is readable");
         self.node.handle_known_members(&known);
@@ -278,19 +285,19 @@ impl Fixture {
 
     fn set_time(&mut self, mono: Instant) {
         let since = mono.since(Instant::START).as_millis();
-        self.now = Moment {
+        self.now = ClockReading {
             mono,
             wall_ms: START_MS + u64::try_from(since).expect("a test is short"),
         };
     }
 
     /// Makes the simulated disk withhold the completions of writes and scans from now on.
-    pub(crate) fn hold_disk(&mut self) {
+    pub(crate) fn hold_disk_completions(&mut self) {
         self.held_completions = Some(VecDeque::new());
     }
 
     /// Delivers the oldest withheld disk completion to the node.
-    pub(crate) fn release_one(&mut self) {
+    pub(crate) fn release_one_completion(&mut self) {
         let oldest = self.held_completions.as_mut().and_then(VecDeque::pop_front);
         self.node
             .handle_completion(self.now, oldest.expect("something is held"));
@@ -303,7 +310,7 @@ impl Fixture {
     }
 
     /// Delivers all withheld disk completions to the node, and stops withholding new ones.
-    pub(crate) fn release_disk(&mut self) {
+    pub(crate) fn release_disk_completions(&mut self) {
         for completion in self.held_completions.take().into_iter().flatten() {
             self.node.handle_completion(self.now, completion);
         }
@@ -312,7 +319,7 @@ impl Fixture {
 
     /// Delivers a message to the node from the peer with this number.
     pub(crate) fn receive(&mut self, from: usize, message: Message) {
-        self.receive_from(node(from), message);
+        self.receive_from(node_id(from), message);
     }
 
     /// Delivers a message to the node from the peer with this id; [`receive`](Self::receive) takes a number.
@@ -337,9 +344,9 @@ impl Fixture {
                 let within = records
                     .iter()
                     .filter(|row| pull.request.keys.contains(&row.key));
-                let page = self.current_transfer_page(within.cloned().collect());
-                self.send_page(&pull, Ok(page));
-                requested.push((pull.to, pull.request.keys.tokens()));
+                let page = self.page_with_current_gc_epochs(within.cloned().collect());
+                self.receive_peer_page(&pull, Ok(page));
+                requested.push((pull.to, pull.request.keys.token_range()));
             }
             self.advance_ms(300);
         }
@@ -351,7 +358,7 @@ impl Fixture {
     }
 
     /// Tells the node that the members have agreed on this configuration.
-    pub(crate) fn adopt(&mut self, config: &ClusterConfig) {
+    pub(crate) fn adopt_config(&mut self, config: &ClusterConfig) {
         let message = RingMessage::ClusterConfig(config.to_bytes().into());
         let id = RpcId(0);
         self.receive(2, Message::Ring { id, message });
@@ -361,7 +368,7 @@ impl Fixture {
     pub(crate) fn stop_peer(&mut self, peer: NodeId) {
         self.down.insert(peer);
         self.node.shared.cluster.heartbeats.mark_unreachable(peer);
-        let witness = node(if peer == node(2) { 3 } else { 2 });
+        let witness = node_id(if peer == node_id(2) { 3 } else { 2 });
         let row = self.gossip_update(peer);
         // Raise the incarnation: otherwise gossip would only suspect a peer with such recent contact.
         let down = MemberUpdate {
@@ -415,7 +422,7 @@ impl Fixture {
     fn drain_outputs(&mut self) {
         while let Some(output) = self.node.poll_output() {
             match output {
-                Output::Send { to, message, .. } => self.deliver(to, message),
+                Output::Send { to, message, .. } => self.deliver_to_simulated_peer(to, message),
                 Output::Reply { id, response } => {
                     self.replies.insert(id.0, response);
                 }
@@ -426,7 +433,7 @@ impl Fixture {
         }
     }
 
-    fn deliver(&mut self, to: NodeId, message: Message) {
+    fn deliver_to_simulated_peer(&mut self, to: NodeId, message: Message) {
         let is_down = self.down.contains(&to);
         let response = match &message {
             Message::Announce { .. }
@@ -437,23 +444,20 @@ impl Fixture {
             {
                 return;
             }
-            Message::Announce {
-                announcement: process,
-                ..
-            } => {
+            Message::Announce { announcement, .. } => {
                 let Some(directory_verdict) = self.directory_verdict else {
                     return;
                 };
                 // A rejected data directory gets a new UUID, so the peers see it as another data directory.
-                let directory_verdict = match process.uuid {
+                let directory_verdict = match announcement.uuid {
                     OWN_UUID => directory_verdict,
-                    _ => DirectoryVerdict::AcceptedReplacement,
+                    _ => DataDirVerdict::AcceptedReplacement,
                 };
-                let (number, mark) = process.incarnations.newest();
-                Message::Announced(AnnounceResponse {
-                    uuid: process.uuid,
+                let (number, nonce) = announcement.incarnations.newest();
+                Message::Announced(DataDirAnnounceResponse {
+                    uuid: announcement.uuid,
                     number,
-                    nonce: mark,
+                    nonce,
                     verdict: directory_verdict,
                     epoch: self.peers_epoch,
                     counts_for_reads: true,
@@ -487,7 +491,7 @@ impl Fixture {
     }
 
     /// Applies these writes directly to the simulated disk, bypassing the node.
-    pub(crate) fn write(&mut self, writes: Vec<Write>) {
+    pub(crate) fn write_to_disk(&mut self, writes: Vec<Write>) {
         for write in writes {
             match write {
                 Write::Put { table, key, value } => {
@@ -509,28 +513,28 @@ impl Fixture {
 
     /// The bytes that the disk has for a key.
     pub(crate) fn read_raw(&self, key: &str) -> Option<Bytes> {
-        self.read(Table::Objects, &self.record_key(key).store_key())
+        self.read_from_disk(Table::Objects, &self.record_key(key).store_key())
     }
 
     /// Reads a value from the simulated disk, reassembling a record from its chunks.
-    pub(crate) fn read(&self, table: Table, key: &[u8]) -> Option<Bytes> {
+    pub(crate) fn read_from_disk(&self, table: Table, key: &[u8]) -> Option<Bytes> {
         let get = |table, key: &[u8]| self.disk.get(&(table, key.to_vec().into())).cloned();
         let value = get(table, key)?;
         if table != Table::Objects {
             return Some(value);
         }
-        chunks::reassemble::<()>(key, value, |table, key| Ok(get(table, key))).ok()?
+        record_chunks::reassemble::<()>(key, value, |table, key| Ok(get(table, key))).ok()?
     }
 
     /// Returns all keys and values in one table of the simulated disk.
-    pub(crate) fn table(&self, table: Table) -> Vec<(Bytes, Bytes)> {
+    pub(crate) fn table_contents(&self, table: Table) -> Vec<(Bytes, Bytes)> {
         let items = self.disk.iter().filter(|((at, _), _)| *at == table);
         let items = items.map(|((_, key), value)| (key.clone(), value.clone()));
         items.collect()
     }
 
     /// The record of a key on the disk.
-    pub(crate) fn stored(&self, key: &str) -> Option<Record> {
+    pub(crate) fn stored_record(&self, key: &str) -> Option<Record> {
         let record = format::decode(&self.record_key(key), &self.read_raw(key)?);
         Some(record.expect("the record is readable"))
     }
@@ -549,7 +553,7 @@ impl Fixture {
 
     pub(crate) fn request_as(&mut self, role: Role, request: Request) -> u64 {
         self.request_count += 1;
-        let principal = Principal::internal("test", role);
+        let principal = Principal::for_internal_request("test", role);
         let id = RequestId(self.request_count);
         self.node.handle_request(self.now, id, &principal, request);
         self.drain_outputs();
@@ -604,26 +608,26 @@ impl Fixture {
     }
 
     /// Returns the response to a request, if there is one.
-    pub(crate) fn reply(&self, request: u64) -> Option<&Response> {
+    pub(crate) fn reply_for(&self, request: u64) -> Option<&Response> {
         self.replies.get(&request)
     }
 
     pub(crate) fn expect_written(&self, request: u64) -> &WriteReply {
-        match self.reply(request) {
+        match self.reply_for(request) {
             Some(Response::Written(reply)) => reply,
             other => panic!("not written: {other:?}"),
         }
     }
 
     pub(crate) fn expect_read(&self, request: u64) -> &GetReply {
-        match self.reply(request) {
+        match self.reply_for(request) {
             Some(Response::Got(reply)) => reply,
             other => panic!("nothing read: {other:?}"),
         }
     }
 
     pub(crate) fn expect_ring_status(&self, request: u64) -> &RingStatus {
-        match self.reply(request) {
+        match self.reply_for(request) {
             Some(Response::RingChange(response)) => response,
             other => panic!("not a ring status: {other:?}"),
         }
@@ -631,7 +635,7 @@ impl Fixture {
 
     /// The code of the error with which a request ended.
     pub(crate) fn error_code(&self, request: u64) -> &'static str {
-        match self.reply(request) {
+        match self.reply_for(request) {
             Some(Response::Error(error)) => error.code.as_str(),
             other => panic!("no error: {other:?}"),
         }
@@ -663,7 +667,7 @@ impl Fixture {
 
     /// Takes the handoffs that the node has sent, and returns the recipient and id of each.
     pub(crate) fn take_handoffs(&mut self) -> Vec<(NodeId, RpcId)> {
-        self.reject_digests();
+        self.reject_digest_requests();
         self.take_sent(|message| match message {
             Message::Handoff { id, .. } => Some(*id),
             _ => None,
@@ -693,7 +697,7 @@ impl Fixture {
     }
 
     /// Builds the encoded record of a key as it would be after one write on another replica.
-    pub(crate) fn record(&self, key: &str, value: &str) -> Bytes {
+    pub(crate) fn peer_record(&self, key: &str, value: &str) -> Bytes {
         let version_set = put(None, &mut dot_allocator(9), 9, &[], Some(value));
         record(&self.record_key(key), version_set)
     }
@@ -703,18 +707,18 @@ impl Fixture {
     }
 
     /// Whether the node counts its own copies towards quorums.
-    pub(crate) fn may_acknowledge(&self) -> bool {
+    pub(crate) fn counts_toward_quorums(&self) -> bool {
         let lifecycle = self.node.shared.replica.lifecycle();
         self.node.shared.cluster.may_count_for_quorum(lifecycle)
     }
 
     /// Returns a key of which the node is a replica if `owned`, and otherwise a key of which it is not.
-    pub(crate) fn key(&self, owned: bool) -> String {
-        self.key_with(|_, owners| owners.contains(&node(1)) == owned)
+    pub(crate) fn key_by_ownership(&self, owned: bool) -> String {
+        self.find_key(|_, owners| owners.contains(&node_id(1)) == owned)
     }
 
     /// Returns a key whose record key and owners satisfy `meets`.
-    pub(crate) fn key_with(&self, meets: impl Fn(&RecordKey, &[NodeId]) -> bool) -> String {
+    pub(crate) fn find_key(&self, meets: impl Fn(&RecordKey, &[NodeId]) -> bool) -> String {
         let cluster = &self.node.shared.cluster;
         let mut keys = (0..100_000).map(|number| format!("key-{number}"));
         let found = keys.find(|key| {

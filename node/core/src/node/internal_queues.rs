@@ -7,20 +7,20 @@ use quorate_wire::Limit;
 
 use crate::{
     effect::{
-        api::Output,
-        event::Event,
-        notice::{InternalEvent, Notice},
-        outbox::Continuation,
+        internal_message::{InternalEvent, OperationNotice},
+        node_io::Output,
+        observability_event::Event,
+        outbox::AfterPersistAction,
     },
-    maintain::{anti_entropy::AntiEntropy, gc::queue::GcQueue, record_recovery::recover},
+    maintain::{anti_entropy::AntiEntropy, corrupt_record_recovery::recover, gc::queue::GcQueue},
     message::{Message, TrafficClass},
     node::components::Components,
     replica::{Caller, JobResult, Location, RecordChange},
     runtime::context::SharedState,
-    serve::{peer_requests, put, range::server::RangeServer, strong, write_batch},
+    serve::{peer_requests, put, range_read::page_server::RangeServer, strong, write_batch},
     storage::{
         Command,
-        gap::{GapChange, RecordLoss},
+        lost_range::{GapChange, RecordLoss},
     },
 };
 
@@ -45,7 +45,7 @@ impl Components {
     /// new work, and is fixed so that runs are repeatable.
     pub(super) fn drain_queues(&mut self, shared: &mut SharedState) {
         loop {
-            while let Some(change) = shared.replica.poll_change() {
+            while let Some(change) = shared.replica.poll_record_change() {
                 self.on_record_changed(shared, &change);
             }
             while let Some(mut command) = shared.replica.poll_command() {
@@ -61,7 +61,7 @@ impl Components {
                 self.route_job_result(shared, caller, &location, done);
             } else if let Some((handle, notice)) = shared.out.poll_notice() {
                 self.operations
-                    .deliver_notice(&mut shared.cx(), handle, notice);
+                    .deliver_local_result(&mut shared.cx(), handle, notice);
             } else if let Some(message) = shared.out.poll_loopback() {
                 let me = shared.cluster.me;
                 self.receive(shared, me, message);
@@ -81,7 +81,9 @@ impl Components {
                 shared.cluster.now.mono,
                 shared.cluster.limits.waiter_reads_max,
             ) {
-                shared.out.notify(handle, Notice::ReadPermit);
+                shared
+                    .out
+                    .notify_operation(handle, OperationNotice::ReadPermit);
             } else {
                 break;
             }
@@ -140,23 +142,26 @@ impl Components {
             Caller::Gc(task) => self.gc.voter.on_job_done(cx, task, record_key, done),
             Caller::Op(handle)
                 if is_stored
-                    && !cx.may_acknowledge()
+                    && !cx.counts_toward_quorums()
                     && self.operations.counts_local_acks(handle) =>
             {
                 cx.out.delay_ack(handle, done);
             }
-            Caller::Op(handle) => cx.out.notify(handle, Notice::JobDone(done)),
+            Caller::Op(handle) => cx
+                .out
+                .notify_operation(handle, OperationNotice::JobDone(done)),
             Caller::BulkItem(handle, number) => {
-                cx.out.notify(handle, Notice::BulkItemDone(number, done));
+                cx.out
+                    .notify_operation(handle, OperationNotice::BulkItemDone(number, done));
             }
             Caller::Peer(node, id) => {
-                peer_requests::send_write_verdict(cx, node, id, record_key, done);
+                peer_requests::send_write_ack(cx, node, id, record_key, done);
             }
             Caller::Proposer(node, id) => {
                 strong::acceptor::on_vote_stored(cx, node, id, record_key, done);
             }
-            Caller::PeerRead(node, id, omissions) => {
-                peer_requests::respond_to_fetch(cx, node, id, omissions, record_key, done);
+            Caller::PeerRead(node, id, options) => {
+                peer_requests::respond_to_fetch(cx, node, id, options, record_key, done);
             }
             Caller::LaggingPeer(node, id) => {
                 peer_requests::send_whole_record(
@@ -179,14 +184,14 @@ impl Components {
             InternalEvent::PageStored {
                 transfer,
                 bytes,
-                next_key: next,
+                next_key,
                 missing,
             } => {
                 self.rebalance.transfers.on_page_stored(
                     &mut shared.cx(),
                     transfer,
                     bytes,
-                    next,
+                    next_key,
                     missing,
                 );
                 self.anti_entropy
@@ -201,7 +206,7 @@ impl Components {
                 self.drive_cleanup(cx);
             }
             InternalEvent::NeedsPaxosRound(key) => {
-                strong::start::repropose_state(&mut shared.cx(), operations, &key);
+                strong::start_request::repropose_state(&mut shared.cx(), operations, &key);
             }
             InternalEvent::PeerReachable(node) => {
                 self.anti_entropy.on_peer_up(&mut shared.cx(), node);
@@ -226,8 +231,10 @@ impl Components {
             InternalEvent::ClearLossMarker(loss, mut batch) => {
                 self.derived_tables().invalidate_on_disk(loss, &mut batch);
                 let continuation = match loss {
-                    RecordLoss::Gap(_) => Continuation::Gaps(GapChange::of(&batch)),
-                    RecordLoss::Quarantine => Continuation::Quarantine,
+                    RecordLoss::Gap(_) => {
+                        AfterPersistAction::Gaps(GapChange::from_write_batch(&batch))
+                    }
+                    RecordLoss::Quarantine => AfterPersistAction::Quarantine,
                 };
                 shared.out.persist(batch, continuation);
             }

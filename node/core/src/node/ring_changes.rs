@@ -8,15 +8,15 @@ use quorate_ring::NodeId;
 use quorate_wire::{ErrorBody, Response, RingRequest, WithTimeout};
 
 use crate::{
-    effect::outbox::Continuation,
+    effect::outbox::AfterPersistAction,
     maintain::{
-        agreement::{buckets, ring_commands::RingCommand},
-        rebalance::{phases, rebuilding},
+        agreement::{bucket_changes, ring_commands::RingCommand},
+        rebalance::{node_rebuild, phases},
         transfer::plan::TransferReason,
     },
     message::{
         Message, Principal, RpcId,
-        ring::{RingChangeProgress, RingMessage},
+        ring_change::{RingChangeProgress, RingMessage},
     },
     node::components::Components,
     replica::OpHandle,
@@ -27,18 +27,18 @@ use crate::{
 impl Components {
     /// Starts any transfer, cleanup, rebuild or next ring change phase whose preconditions are met.
     pub(super) fn start_due_work(&mut self, cx: &mut Cx<'_>) {
-        for ready in self.polling.take_ready(cx, &self.reports) {
+        for ready in self.polling.take_ready_requests(cx, &self.reports) {
             let result = self.run_ring_command(cx, ready.origin, &ready.principal, &ready.request);
             if let Err(error) = result {
                 cx.reply(ready.origin, Response::Error(error));
             }
         }
         self.directory.quarantine_on_rejoin(cx);
-        if cx.replica.is_quarantining() {
+        if cx.replica.is_quarantining_records() {
             return;
         }
         self.drive_cleanup(cx);
-        self.rebalance.clear_left_ring_if_empty(cx);
+        self.rebalance.clear_left_ring_flag_if_empty(cx);
         phases::propose_next_phase(
             cx,
             &mut self.agreement,
@@ -60,14 +60,14 @@ impl Components {
         self.rebalance.start_transfers(cx, &mut self.operations);
         self.drive_rebuild(cx);
         if !self.agreement.is_proposing()
-            && let Some(fence) = self.rebalance.refill.fence_to_propose(cx)
+            && let Some(fence) = self.rebalance.refill.strong_loss_fence_config(cx)
         {
             self.agreement.propose(cx, &fence, None);
         }
     }
 
     fn drive_rebuild(&mut self, cx: &mut Cx<'_>) {
-        rebuilding::drive_rebuild(
+        node_rebuild::drive_rebuild(
             cx,
             &mut self.operations,
             &mut self.rebalance,
@@ -81,7 +81,7 @@ impl Components {
         if self.rebalance.transfers.end_transfer(handle) == Some(TransferReason::RingChange) {
             self.reports.report_soon(cx.now.mono);
         }
-        if !cx.replica.is_quarantining() {
+        if !cx.replica.is_quarantining_records() {
             self.drive_transfers(cx);
         }
     }
@@ -110,7 +110,8 @@ impl Components {
             let transfers = &mut self.rebalance.transfers;
             transfers.update_stalls(cx.cluster, &mut self.operations);
             let own = self.own_progress(cx);
-            self.reports.send(cx, &own, self.rebalance.is_clean());
+            self.reports
+                .send(cx, &own, self.rebalance.holds_only_owned_records());
             self.polling.poll_if_due(cx, &self.reports, &own);
             let config = &cx.cluster.config;
             let voters = |cx: &Cx<'_>| self.reports.voters_up(cx, &self.directory, config);
@@ -123,7 +124,12 @@ impl Components {
     pub(super) fn propose_waiting_change(&mut self, cx: &mut Cx<'_>) {
         let config = &cx.cluster.config;
         let voters = |cx: &Cx<'_>| self.reports.voters_up(cx, &self.directory, config);
-        buckets::propose_waiting_change(cx, &mut self.operations, &mut self.agreement, voters);
+        bucket_changes::propose_waiting_change(
+            cx,
+            &mut self.operations,
+            &mut self.agreement,
+            voters,
+        );
     }
 
     pub(super) fn run_ring_command(
@@ -136,7 +142,7 @@ impl Components {
         let command = RingCommand {
             origin,
             principal,
-            deadline: cx.cluster.deadline(request.timeout_ms),
+            deadline: cx.cluster.request_deadline(request.timeout_ms),
             own_progress: &self.own_progress(cx),
             staging: &mut self.staging,
             agreement: &mut self.agreement,
@@ -186,13 +192,13 @@ impl Components {
             }
             RingMessage::FetchConfig => cx.send_config(from),
             RingMessage::ProgressReport(progress) => {
-                // A nonzero id requests our report. `on_report` responds to a peer's first one in an epoch.
+                // A nonzero id requests our report. `on_progress_report` responds to a peer's first one in an epoch.
                 if id != RpcId(0) && self.reports.latest_from(from).is_some() {
                     self.send_progress(cx, from);
                 }
-                self.on_report(cx, from, &progress);
+                self.on_progress_report(cx, from, &progress);
             }
-            RingMessage::Staged(bytes) => self.staging.merge(cx, from, id, &bytes),
+            RingMessage::Staged(bytes) => self.staging.merge_peer_changes(cx, from, id, &bytes),
             RingMessage::StagedAck(_) | RingMessage::Confirmed => {
                 operations.deliver_reply(cx, from, id, Message::Ring { id, message });
                 // The last confirmation of a bulk load or an upgrade triggers another configuration change.
@@ -202,9 +208,13 @@ impl Components {
         }
     }
 
-    fn on_report(&mut self, cx: &mut Cx<'_>, from: NodeId, progress: &RingChangeProgress) {
+    fn on_progress_report(&mut self, cx: &mut Cx<'_>, from: NodeId, progress: &RingChangeProgress) {
         if progress.share > cx.governor.transfer_share {
-            transfer_share::adopt(cx, progress.share, Continuation::Nothing);
+            transfer_share::apply_and_persist_share(
+                cx,
+                progress.share,
+                AfterPersistAction::Nothing,
+            );
         }
         let ours = cx.cluster.config.epoch.get();
         if progress.epoch < ours {
@@ -213,8 +223,9 @@ impl Components {
         if ours < progress.epoch {
             return cx.send_ring_message(from, RpcId(0), RingMessage::FetchConfig);
         }
-        self.staging.reconcile(cx, from, progress.staged_hash);
-        if cx.cluster.is_known_node(from) && self.reports.record(cx, from, progress) {
+        self.staging
+            .send_to_peer_if_different(cx, from, progress.staged_hash);
+        if cx.cluster.is_known_node(from) && self.reports.record_peer_report(cx, from, progress) {
             // The peer may have adopted this configuration only after our last report, so report again.
             self.send_progress(cx, from);
         }
@@ -222,7 +233,7 @@ impl Components {
     }
 
     pub(super) fn own_progress(&self, cx: &Cx<'_>) -> RingChangeProgress {
-        let staged = self.staging.hash();
+        let staged = self.staging.staged_changes_hash();
         self.rebalance
             .own_progress(cx.cluster, cx.replica, cx.out, cx.governor, staged)
     }

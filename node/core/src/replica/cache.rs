@@ -18,13 +18,13 @@ use quorate_ring::NodeId;
 use rustc_hash::FxBuildHasher;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{local_record::StoredRecord, location::Location};
+use super::{local_record::StoredRecord, record_location::Location};
 use crate::storage::RecordKey;
 
 /// Approximate memory of a cached record, in addition to its key and its encoded bytes.
 const RECORD_OVERHEAD_BYTES: usize = 1_200;
 /// A record is not cached if it is larger than the cache's capacity divided by this number.
-const RECORD_SIZE_DIVISOR: usize = 16;
+const MAX_RECORD_SHARE_DIVISOR: usize = 16;
 
 /// The key of the cache's hash map: a hash of the record's key and, for a hint, the replica it is meant for.
 /// Unlike a `Location`, it needs no allocation. On a collision, the later record replaces the earlier.
@@ -33,7 +33,7 @@ type CacheKey = (u64, Option<NodeId>);
 fn cache_key(location: &Location) -> CacheKey {
     let RecordKey { token, bucket, key } = &location.key;
     // All items of a collection share one token, so mix in a hash of the item's key.
-    let item = bucket.is_sorted().then(|| xxh3_64(key));
+    let item = bucket.is_sorted_bucket().then(|| xxh3_64(key));
     (token ^ item.unwrap_or(0), location.hint_for)
 }
 
@@ -63,7 +63,7 @@ impl CachedRecord {
 
     /// Returns true if this is the record at `location`, and not another one with the same
     /// [`CacheKey`].
-    fn is_at(&self, location: &Location) -> bool {
+    fn matches_location(&self, location: &Location) -> bool {
         self.key == location.key
     }
 }
@@ -106,7 +106,10 @@ impl RecordCache {
     /// Returns the cached record. Does not mark it as used.
     pub(super) fn peek(&self, location: &Location) -> Option<&Arc<StoredRecord>> {
         let entry = self.records.get(&cache_key(location))?;
-        entry.stored.as_ref().filter(|_| entry.is_at(location))
+        entry
+            .stored
+            .as_ref()
+            .filter(|_| entry.matches_location(location))
     }
 
     /// Returns the cached record if it was decoded from exactly these bytes. Does not mark it as
@@ -116,12 +119,13 @@ impl RecordCache {
         location: &Location,
         bytes: &Bytes,
     ) -> Option<&Arc<StoredRecord>> {
-        self.peek(location).filter(|stored| stored.has_bytes(bytes))
+        self.peek(location)
+            .filter(|stored| stored.has_same_encoding(bytes))
     }
 
     fn entry_mut(&mut self, location: &Location) -> Option<&mut CachedRecord> {
         let entry = self.records.get_mut(&cache_key(location))?;
-        entry.is_at(location).then_some(entry)
+        entry.matches_location(location).then_some(entry)
     }
 
     /// Caches a record, and replaces the previous one at that location.
@@ -137,25 +141,27 @@ impl RecordCache {
     /// True if the store is known to have no record at this location.
     pub(super) fn is_known_absent(&self, location: &Location) -> bool {
         let entry = self.records.get(&cache_key(location));
-        entry.is_some_and(|entry| entry.is_absent && entry.is_at(location))
+        entry.is_some_and(|entry| entry.is_absent && entry.matches_location(location))
     }
 
     fn replace(&mut self, location: &Location, stored: Option<&Arc<StoredRecord>>) {
         let stored_bytes = stored.map_or(0, |stored| stored.memory_bytes());
-        let size = size(&location.key, stored_bytes);
-        if size * RECORD_SIZE_DIVISOR > self.bytes_max {
+        let size = entry_memory_bytes(&location.key, stored_bytes);
+        if size * MAX_RECORD_SHARE_DIVISOR > self.bytes_max {
             return self.remove(location);
         }
         let cache_key = cache_key(location);
         let entry = self
             .records
             .entry(cache_key)
-            .and_modify(|entry| self.bytes -= self::size(&entry.key, entry.stored_bytes))
+            .and_modify(|entry| {
+                self.bytes -= self::entry_memory_bytes(&entry.key, entry.stored_bytes)
+            })
             .or_insert_with(|| {
                 self.eviction_queue.push_back(cache_key);
                 CachedRecord::empty(location)
             });
-        if !entry.is_at(location) {
+        if !entry.matches_location(location) {
             *entry = CachedRecord::empty(location);
         }
         entry.stored = stored.cloned();
@@ -187,12 +193,12 @@ impl RecordCache {
         if std::mem::take(&mut entry.recently_used) {
             self.eviction_queue.push_back(cache_key);
         } else if let Some(gone) = self.records.remove(&cache_key) {
-            self.bytes -= size(&gone.key, gone.stored_bytes);
+            self.bytes -= entry_memory_bytes(&gone.key, gone.stored_bytes);
         }
     }
 }
 
-const fn size(key: &RecordKey, stored_bytes: usize) -> usize {
+const fn entry_memory_bytes(key: &RecordKey, stored_bytes: usize) -> usize {
     RECORD_OVERHEAD_BYTES + key.key.len() + stored_bytes
 }
 
@@ -204,7 +210,7 @@ mod tests {
     use crate::storage::{BucketId, format::Record};
 
     fn location(key: u8) -> Location {
-        Location::own(RecordKey::new(
+        Location::own_record(RecordKey::new(
             key.into(),
             BucketId(1),
             Bytes::copy_from_slice(&[key]),
@@ -220,7 +226,7 @@ mod tests {
 
     #[test]
     fn cached_absence_is_per_key_and_cleared_by_write() {
-        let mut cache = RecordCache::new(RECORD_OVERHEAD_BYTES * RECORD_SIZE_DIVISOR + 100);
+        let mut cache = RecordCache::new(RECORD_OVERHEAD_BYTES * MAX_RECORD_SHARE_DIVISOR + 100);
         let mut other = location(1);
         other.key.key = Bytes::from_static(b"other");
         for written in [stored(b"small"), stored(&[0; 100])] {
@@ -278,7 +284,7 @@ mod tests {
 
     #[test]
     fn oversized_record_invalidates_cached_version() {
-        let mut cache = RecordCache::new(RECORD_OVERHEAD_BYTES * RECORD_SIZE_DIVISOR + 100);
+        let mut cache = RecordCache::new(RECORD_OVERHEAD_BYTES * MAX_RECORD_SHARE_DIVISOR + 100);
         cache.insert(&location(1), &stored(b"small"));
         assert!(cache.find(&location(1)).is_some());
         cache.insert(&location(1), &stored(&[0; 100]));

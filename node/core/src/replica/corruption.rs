@@ -14,10 +14,10 @@
 
 use std::collections::BTreeMap;
 
-use super::location::Location;
+use super::record_location::Location;
 use crate::storage::{
     RecordKey,
-    gap::{Gap, in_gaps},
+    lost_range::{Gap, is_in_lost_range},
 };
 
 /// Identifies one occurrence of corruption in a record, so that a recovery cannot clear a later one.
@@ -60,9 +60,9 @@ pub(super) struct CorruptionTracker {
 }
 
 impl CorruptionTracker {
-    pub(super) const fn new(max: usize) -> Self {
+    pub(super) const fn new(capacity: usize) -> Self {
         Self {
-            capacity: max,
+            capacity,
             last_id: 0,
             by_location: BTreeMap::new(),
             by_id: BTreeMap::new(),
@@ -71,7 +71,7 @@ impl CorruptionTracker {
     }
 
     pub(super) fn is_unrecoverable(&self, key: &RecordKey) -> bool {
-        in_gaps(&self.unrecoverable, key.bucket, key.token)
+        is_in_lost_range(&self.unrecoverable, key.bucket, key.token)
     }
 
     pub(super) fn len(&self) -> usize {
@@ -84,7 +84,7 @@ impl CorruptionTracker {
     }
 
     /// Returns the id of the record's corruption, or `None` if no corruption is known.
-    pub(super) fn id(&self, location: &Location) -> Option<CorruptionId> {
+    pub(super) fn corruption_id_at(&self, location: &Location) -> Option<CorruptionId> {
         self.by_location.get(location).map(|tracked| tracked.id)
     }
 
@@ -119,7 +119,7 @@ impl CorruptionTracker {
     }
 
     /// Records that a corrupt record is being overwritten, but may still lack writes (it stays suspect).
-    pub(super) fn on_suspect_write(&mut self, location: &Location) {
+    pub(super) fn on_incomplete_overwrite(&mut self, location: &Location) {
         if let Some(tracked) = self.by_location.get_mut(location) {
             tracked.overwritten = true;
         }
@@ -127,7 +127,7 @@ impl CorruptionTracker {
 
     /// Stops tracking the unreadable keys in a lost token range that is now recovered. Most never existed, so
     /// no write would ever clear them. If one is really corrupt, the next access detects that again.
-    pub(super) fn on_gap_closed(&mut self, gap: Gap) {
+    pub(super) fn on_lost_range_recovered(&mut self, gap: Gap) {
         self.retain(|key, overwritten| {
             overwritten || !(gap.overlaps(key.token, key.token) && gap.affects_bucket(key.bucket))
         });
@@ -157,7 +157,7 @@ mod tests {
     use crate::storage::BucketId;
 
     fn location(key: u8) -> Location {
-        Location::own(RecordKey::new(
+        Location::own_record(RecordKey::new(
             key.into(),
             BucketId(1),
             Bytes::copy_from_slice(&[key]),
@@ -172,25 +172,25 @@ mod tests {
     fn corruption_id_is_stable_until_record_is_overwritten() {
         let mut corruptions = CorruptionTracker::new(8);
         corruptions.on_corruption_found(&unreadable(1));
-        let first = corruptions.id(&location(1));
+        let first = corruptions.corruption_id_at(&location(1));
         corruptions.on_corruption_found(&unreadable(1));
-        assert_eq!(corruptions.id(&location(1)), first);
-        corruptions.on_suspect_write(&location(1));
+        assert_eq!(corruptions.corruption_id_at(&location(1)), first);
+        corruptions.on_incomplete_overwrite(&location(1));
         corruptions.on_corruption_found(&Corruption::Suspect(location(1)));
-        assert_eq!(corruptions.id(&location(1)), first);
+        assert_eq!(corruptions.corruption_id_at(&location(1)), first);
         corruptions.on_corruption_found(&unreadable(1));
-        assert!(first < corruptions.id(&location(1)));
+        assert!(first < corruptions.corruption_id_at(&location(1)));
     }
 
     #[test]
     fn corruption_after_recovery_gets_new_id() {
         let mut corruptions = CorruptionTracker::new(8);
         corruptions.on_corruption_found(&unreadable(1));
-        let first = corruptions.id(&location(1));
+        let first = corruptions.corruption_id_at(&location(1));
         corruptions.on_recovered(&location(1));
-        assert_eq!(corruptions.id(&location(1)), None);
+        assert_eq!(corruptions.corruption_id_at(&location(1)), None);
         corruptions.on_corruption_found(&unreadable(1));
-        assert!(first < corruptions.id(&location(1)));
+        assert!(first < corruptions.corruption_id_at(&location(1)));
     }
 
     #[test]
@@ -199,8 +199,11 @@ mod tests {
         for key in 1..=3 {
             corruptions.on_corruption_found(&unreadable(key));
         }
-        assert_eq!(corruptions.id(&location(1)), None);
-        assert!(corruptions.id(&location(2)).is_some() && corruptions.id(&location(3)).is_some());
+        assert_eq!(corruptions.corruption_id_at(&location(1)), None);
+        assert!(
+            corruptions.corruption_id_at(&location(2)).is_some()
+                && corruptions.corruption_id_at(&location(3)).is_some()
+        );
         assert_eq!((corruptions.len(), corruptions.by_id.len()), (2, 2));
     }
 }

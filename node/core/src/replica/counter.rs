@@ -5,16 +5,16 @@ use std::collections::BTreeMap;
 use quorate_wire::Limit;
 
 use super::{
-    fallback_shards::{FallbackShards, LastWrite},
-    job::{Rejection, WriteIntent},
-    location::Location,
+    fallback_counter_shards::{FallbackShards, LastWrite},
+    key_job::{Rejection, WriteIntent},
+    record_location::Location,
 };
 use crate::model::{
     gc_epoch::GcEpoch,
     limits::Limits,
     versions::{
         Actor, ApplyOutcome, Dot, DotAllocator, NewActorRule, VersionSet, VersionWrite,
-        counter::{AckState, Counter, CounterRejection, Increment, IncrementArgs, WindowEnd},
+        counter::{AckState, Counter, CounterRejection, Increment, IncrementArgs, TtlWindowEnd},
     },
 };
 
@@ -22,7 +22,7 @@ use crate::model::{
 const UNACKNOWLEDGED_MAX: usize = 16_384;
 
 #[derive(Debug)]
-pub(crate) struct Counters {
+pub(crate) struct CounterWriteState {
     /// The increments that this process has coordinated but not acknowledged. They may be retried late, so
     /// they are moved to `Counter::duplicates` when their shard evicts them.
     unacknowledged: BTreeMap<Dot, AckState>,
@@ -33,7 +33,7 @@ pub(crate) struct Counters {
     shards_max: usize,
 }
 
-impl Counters {
+impl CounterWriteState {
     pub(super) fn new(limits: &Limits) -> Self {
         Self {
             unacknowledged: BTreeMap::new(),
@@ -82,7 +82,7 @@ impl Counters {
             self.unacknowledged.clear();
         }
         counter.expire(write.now_ms);
-        let new_end = args.map_or(WindowEnd::NEVER, |args| {
+        let new_end = args.map_or(TtlWindowEnd::NEVER_EXPIRES, |args| {
             counter.new_window_end(write.now_ms, args.lifetime)
         });
         let (actor, rule) =
@@ -95,14 +95,14 @@ impl Counters {
             if !counter.within_shard_limit(actor, self.shards_max) {
                 return Err(Rejection::CounterFull);
             }
-            counter.enter_window(actor, new_end);
+            counter.assign_shard_to_window(actor, new_end);
             let dot = counter.apply_increment(
                 actor,
                 increment,
                 at_ms,
                 write.retry.is_resent(),
                 self.recent_increments,
-                |dot| self.increment_outcome(dot),
+                |dot| self.increment_ack_state(dot),
             )?;
             self.unacknowledged.insert(dot, AckState::Pending);
             dot
@@ -119,7 +119,7 @@ impl Counters {
             self.fallback_shards
                 .record_hinted_write(&location.key, last);
         }
-        let version_set = VersionSet::of_counter(counter);
+        let version_set = VersionSet::from_counter(counter);
         Ok(ApplyOutcome::NewVersion {
             dot,
             version_set,
@@ -135,7 +135,7 @@ impl Counters {
         gc_epoch: GcEpoch,
         local: Option<&VersionSet>,
         counter: &Counter,
-        new_end: WindowEnd,
+        new_end: TtlWindowEnd,
     ) -> Result<(Actor, Option<NewActorRule>), Rejection> {
         let proof;
         let vector = if location.is_hint() {
@@ -149,25 +149,25 @@ impl Counters {
         };
         let uuid = allocator.uuid();
         let vector = vector.filter(|vector| {
-            let (epoch, _) = vector.newest_entry_of(uuid);
+            let (epoch, _) = vector.newest_entry_of_node(uuid);
             let actor = Actor { uuid, epoch };
             // Near the limit on duplicates, start a new shard, so that the old one keeps its increments' ids.
             let nears_limit =
-                counter.nears_duplicate_limit(actor, |dot| self.increment_outcome(dot));
-            !nears_limit && !counter.shard_ends_after(actor, new_end)
+                counter.nears_duplicate_limit(actor, |dot| self.increment_ack_state(dot));
+            !nears_limit && !counter.shard_expires_after(actor, new_end)
         });
         let actor = allocator.actor_for_write(vector);
         actor.map_err(|_| Rejection::Limit(Limit::EpochLease))
     }
 
-    fn increment_outcome(&self, dot: Dot) -> AckState {
+    fn increment_ack_state(&self, dot: Dot) -> AckState {
         let ack_state = self.unacknowledged.get(&dot);
         ack_state.copied().unwrap_or(AckState::Acknowledged)
     }
 
     /// Merges the counter's last delivered hint into the write's base, so that a fallback can reuse its
     /// shard.
-    pub(super) fn build_on_delivered_hint(
+    pub(super) fn merge_last_delivered_hint(
         &self,
         location: &Location,
         gc_epoch: GcEpoch,
@@ -184,7 +184,7 @@ impl Counters {
     }
 
     /// Records whether the increment with this dot was acknowledged. Ignores other writes.
-    pub(crate) fn record_outcome(&mut self, dot: Dot, ack_state: AckState) {
+    pub(crate) fn record_ack_state(&mut self, dot: Dot, ack_state: AckState) {
         if self.unacknowledged.remove(&dot).is_some() && ack_state == AckState::Unacknowledged {
             self.unacknowledged.insert(dot, ack_state);
         }

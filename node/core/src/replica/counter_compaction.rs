@@ -2,9 +2,9 @@
 
 use super::{
     Replica,
-    job::{ActiveKey, Caller, CompactionVote, JobWait, Rejection},
+    key_job::{ActiveKey, AwaitedStoreWrite, Caller, CounterCompactionVote, Rejection},
     local_record::encode_record,
-    location::Location,
+    record_location::Location,
 };
 use crate::model::versions::{
     VersionSet,
@@ -25,8 +25,8 @@ impl Replica {
         entry: &mut ActiveKey,
         location: &Location,
         caller: Caller,
-        vote: &CompactionVote,
-    ) -> JobWait {
+        vote: &CounterCompactionVote,
+    ) -> AwaitedStoreWrite {
         let base = &vote.base;
         let uuid = self.dot_allocator.uuid();
         self.update_intact_counter(entry, location, caller, |counter| {
@@ -50,7 +50,7 @@ impl Replica {
         location: &Location,
         caller: Caller,
         base: CompactedBase,
-    ) -> JobWait {
+    ) -> AwaitedStoreWrite {
         self.update_intact_counter(entry, location, caller, |counter| {
             counter.commit_compaction(base)
         })
@@ -63,20 +63,20 @@ impl Replica {
         location: &Location,
         caller: Caller,
         change: impl FnOnce(&mut Counter) -> bool,
-    ) -> JobWait {
+    ) -> AwaitedStoreWrite {
         let intact = entry
             .latest
             .version_set()
-            .filter(|_| !entry.latest.is_suspect());
+            .filter(|_| !entry.latest.may_lack_writes());
         let mut counter = intact.and_then(VersionSet::counter).cloned();
         let Some(counter) = counter.take_if(change) else {
             self.reject_job(caller, location.clone(), Rejection::PreconditionFailed);
-            return JobWait::No;
+            return AwaitedStoreWrite::No;
         };
         if intact.and_then(VersionSet::counter) == Some(&counter) {
-            return JobWait::ForPendingWrites;
+            return AwaitedStoreWrite::ForPendingWrites;
         }
-        entry.latest = encode_record(&location.key, VersionSet::of_counter(counter), false);
-        JobWait::ForNextWrite
+        entry.latest = encode_record(&location.key, VersionSet::from_counter(counter), false);
+        AwaitedStoreWrite::ForNextWrite
     }
 }

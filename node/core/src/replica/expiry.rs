@@ -1,19 +1,23 @@
 //! Removes expired values.
 
 use super::{
-    job::{ActiveKey, JobWait},
+    key_job::{ActiveKey, AwaitedStoreWrite},
     local_record::encode_record,
-    location::Location,
+    record_location::Location,
 };
 
 /// Removes a key's values that expired at or before `before_ms`, in Unix milliseconds.
-pub(super) fn expire(entry: &mut ActiveKey, location: &Location, before_ms: u64) -> JobWait {
+pub(super) fn expire(
+    entry: &mut ActiveKey,
+    location: &Location,
+    before_ms: u64,
+) -> AwaitedStoreWrite {
     let Some(mut version_set) = entry.latest.version_set().cloned() else {
-        return JobWait::ForPendingWrites;
+        return AwaitedStoreWrite::ForPendingWrites;
     };
     if !version_set.expire(before_ms) {
-        return JobWait::ForPendingWrites;
+        return AwaitedStoreWrite::ForPendingWrites;
     }
-    entry.latest = encode_record(&location.key, version_set, entry.latest.is_suspect());
-    JobWait::ForNextWrite
+    entry.latest = encode_record(&location.key, version_set, entry.latest.may_lack_writes());
+    AwaitedStoreWrite::ForNextWrite
 }

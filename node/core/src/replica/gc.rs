@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use super::{
     Replica,
-    job::{ActiveKey, Caller, GcRequest, JobResult, Rejection},
+    key_job::{ActiveKey, Caller, GcRequest, JobResult, Rejection},
     local_record::{LocalRecord, encode_record},
-    location::Location,
+    record_location::Location,
 };
 use crate::model::versions::digest;
 
@@ -33,7 +33,7 @@ impl Replica {
             }
         };
         let version_set = &stored.record.version_set;
-        if stored.record.has_pending_promise() {
+        if stored.record.has_pending_paxos_promise() {
             return self.reject_gc(location, caller);
         }
         // The record has changed since the owners voted on it. Purging it would lose that write.

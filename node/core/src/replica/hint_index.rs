@@ -15,9 +15,9 @@ use quorate_ring::NodeId;
 use quorate_wire::Limit;
 
 use super::{
-    job::Job,
+    key_job::Job,
     local_record::{LocalRecord, StoredRecord},
-    location::Location,
+    record_location::Location,
 };
 use crate::{
     model::limits::Limits,
@@ -26,7 +26,7 @@ use crate::{
 
 /// Overhead of a hint, in bytes, counted in addition to its record and key.
 const HINT_OVERHEAD_BYTES: usize = 256;
-const SYNC_MARKER_KEY: &[u8] = b"hint-sync_marker";
+const FORCE_FSYNC_KEY: &[u8] = b"hint-sync_marker";
 
 /// The size and age of one stored hint.
 #[derive(Clone, Copy, Debug)]
@@ -66,10 +66,10 @@ pub(crate) struct HintSummary {
 
 /// Returns a small write that forces a sync of its batch, because the store syncs every write to the
 /// `Meta` table. The sync also covers all earlier writes.
-pub(super) fn sync_marker() -> Write {
+pub(super) fn write_forcing_fsync() -> Write {
     Write::Put {
         table: Table::Meta,
-        key: Bytes::from_static(SYNC_MARKER_KEY),
+        key: Bytes::from_static(FORCE_FSYNC_KEY),
         value: Bytes::new(),
     }
 }
@@ -109,7 +109,7 @@ impl HintIndex {
             .sum()
     }
 
-    pub(crate) fn owners(&self) -> impl Iterator<Item = NodeId> + '_ {
+    pub(crate) fn hint_target_nodes(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.by_owner.keys().copied()
     }
 
@@ -155,7 +155,7 @@ impl HintIndex {
     ) {
         let existing = self.by_owner.get(&owner);
         if !existing.is_some_and(|backlog| backlog.keys.contains_key(key)) {
-            self.put(owner, key, bytes, record.map_or(0, written_ms));
+            self.put(owner, key, bytes, record.map_or(0, newest_version_ms));
         }
     }
 
@@ -205,7 +205,7 @@ impl HintIndex {
         match state {
             LocalRecord::Present(stored) => {
                 let StoredRecord { record, bytes, .. } = &**stored;
-                self.put(owner, &location.key, bytes.len(), written_ms(record));
+                self.put(owner, &location.key, bytes.len(), newest_version_ms(record));
             }
             LocalRecord::Absent | LocalRecord::Unreadable => self.remove(owner, &location.key),
         }
@@ -256,7 +256,7 @@ impl HintIndex {
 }
 
 /// When the newest version was written, in Unix milliseconds.
-fn written_ms(record: &Record) -> u64 {
+fn newest_version_ms(record: &Record) -> u64 {
     let times = record.version_set.siblings().map(|(_, s)| s.written_at_ms);
     times.max().unwrap_or(0)
 }

@@ -5,13 +5,13 @@ use std::ops::RangeInclusive;
 use super::{
     Replica,
     hint_index::{HintBacklog, HintIndex},
-    job::JobWait,
-    location::Location,
+    key_job::AwaitedStoreWrite,
+    record_location::Location,
 };
 use crate::storage::{RecordKey, ScanResult, format};
 
 impl Replica {
-    pub(crate) const fn hints(&self) -> &HintIndex {
+    pub(crate) const fn hint_index(&self) -> &HintIndex {
         &self.hints
     }
 
@@ -22,7 +22,7 @@ impl Replica {
             return;
         };
         for (store_key, record) in items {
-            let Some((owner, key)) = RecordKey::parse_hint(store_key) else {
+            let Some((owner, key)) = RecordKey::parse_hint_store_key(store_key) else {
                 continue;
             };
             let decoded = format::decode(&key, record).ok();
@@ -36,9 +36,9 @@ impl Replica {
 
     /// True if this node holds or is about to write a hint whose token lies in the range. Also true
     /// until the index of hints is complete.
-    pub(crate) fn holds_hint_in(&self, tokens: &RangeInclusive<u64>) -> bool {
+    pub(crate) fn has_hint_in_token_range(&self, tokens: &RangeInclusive<u64>) -> bool {
         let within = |key: &RecordKey| key.token <= *tokens.end();
-        let first = RecordKey::first(*tokens.start());
+        let first = RecordKey::token_lower_bound(*tokens.start());
         let indexed = |backlog: &HintBacklog| {
             let next = backlog.keys.range(&first..).next();
             next.is_some_and(|(key, _)| within(key))
@@ -57,15 +57,20 @@ impl Replica {
 
     /// Makes a merge that must be durable (`Job::MergeSynced`) wait for a write with fsync. Forces a
     /// write even if the merge changed nothing, since the stored record may never have been synced.
-    pub(super) fn require_fsync(&self, waits: JobWait, present: bool, sync: &mut bool) -> JobWait {
+    pub(super) fn require_fsync(
+        &self,
+        waits: AwaitedStoreWrite,
+        present: bool,
+        sync: &mut bool,
+    ) -> AwaitedStoreWrite {
         if self.durable_writes || !present {
             return waits;
         }
         match waits {
-            JobWait::No | JobWait::ForVote(..) => waits,
-            JobWait::ForPendingWrites | JobWait::ForNextWrite => {
+            AwaitedStoreWrite::No | AwaitedStoreWrite::ForVote(..) => waits,
+            AwaitedStoreWrite::ForPendingWrites | AwaitedStoreWrite::ForNextWrite => {
                 *sync = true;
-                JobWait::ForNextWrite
+                AwaitedStoreWrite::ForNextWrite
             }
         }
     }

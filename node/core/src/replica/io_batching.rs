@@ -9,8 +9,8 @@ use bytes::Bytes;
 use super::{
     Replica,
     io_batch_state::{OpenBatch, WriteKind},
-    job::{ActiveKey, WritePurpose, next_io_id},
-    location::Location,
+    key_job::{ActiveKey, WritePurpose, next_io_id},
+    record_location::Location,
 };
 use crate::storage::{Command, IoId, Unreadable, Write};
 
@@ -18,14 +18,14 @@ use crate::storage::{Command, IoId, Unreadable, Write};
 const BATCH_BYTES: usize = 2 << 20;
 
 impl Replica {
-    /// Starts batching the I/O of jobs. Call `end_slice` before the next
+    /// Starts batching the I/O of jobs. Call `end_job_group` before the next
     /// [`poll_command`](Self::poll_command).
-    pub(crate) const fn begin_slice(&mut self) {
+    pub(crate) const fn begin_job_group(&mut self) {
         self.slice.nesting_depth += 1;
     }
 
     /// Stops batching, and issues one read for all keys that the batched jobs need.
-    pub(crate) fn end_slice(&mut self, io_ids: &mut u64) {
+    pub(crate) fn end_job_group(&mut self, io_ids: &mut u64) {
         self.slice.nesting_depth -= 1;
         if self.slice.nesting_depth > 0 {
             return;
@@ -76,15 +76,15 @@ impl Replica {
     }
 
     pub(super) fn read_key(&mut self, io_ids: &mut u64, location: Location, background: bool) {
-        self.begin_slice();
+        self.begin_job_group();
         self.slice.read.locations.push(location);
         self.slice.read.is_urgent |= !background;
-        self.end_slice(io_ids);
+        self.end_job_group(io_ids);
     }
 
     /// Handles a read that the store has completed. Keys beyond the end of `values` are read again, and so
     /// are all keys if the store has lost records meanwhile.
-    pub(crate) fn handle_read(
+    pub(crate) fn on_read_completed(
         &mut self,
         io_ids: &mut u64,
         io_id: IoId,
@@ -94,14 +94,14 @@ impl Replica {
             return;
         };
         let mut values = values.into_iter();
-        self.begin_slice();
+        self.begin_job_group();
         for location in read.locations {
             match values.next().filter(|_| self.last_io_before_gap < io_id) {
                 Some(value) => self.on_key_read(io_ids, location, value),
                 None => self.read_key(io_ids, location, !read.is_urgent),
             }
         }
-        self.end_slice(io_ids);
+        self.end_job_group(io_ids);
     }
 
     /// Adds the writes of a record to the open batch, or to a new one. Returns the batch's I/O request id.

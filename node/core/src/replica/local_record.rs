@@ -58,7 +58,7 @@ impl StoredRecord {
             .flat_map(|all| &all.by_value)
             .flatten();
         self.bytes.len()
-            + self.record.version_set.rules().decoded_bytes()
+            + self.record.version_set.rules().decoded_memory_bytes()
             + entries
                 .map(|entry| ENTRY_OVERHEAD_BYTES + entry.len())
                 .sum::<usize>()
@@ -70,7 +70,7 @@ impl StoredRecord {
     }
 
     /// True if the record was decoded from the same bytes.
-    pub(crate) fn has_bytes(&self, bytes: &[u8]) -> bool {
+    pub(crate) fn has_same_encoding(&self, bytes: &[u8]) -> bool {
         // Compare in chunks: `==` on slices calls `memcmp`, which is bytewise in the static binary's libc.
         let (ours, our_rest) = self.bytes.as_chunks::<16>();
         let (theirs, their_rest) = bytes.as_chunks::<16>();
@@ -103,14 +103,14 @@ impl LocalRecord {
     }
 
     /// Returns the encoded record, if there is a readable one.
-    pub(crate) fn bytes(&self) -> Option<&Bytes> {
+    pub(crate) fn encoded_bytes(&self) -> Option<&Bytes> {
         match self {
             Self::Present(stored) => Some(&stored.bytes),
             Self::Absent | Self::Unreadable => None,
         }
     }
 
-    pub(crate) fn is_suspect(&self) -> bool {
+    pub(crate) fn may_lack_writes(&self) -> bool {
         match self {
             Self::Present(stored) => stored.record.suspect,
             Self::Absent => false,
@@ -126,12 +126,12 @@ pub(crate) fn encode_record(
     version_set: VersionSet,
     suspect: bool,
 ) -> LocalRecord {
-    encode_with_vote(key, version_set, suspect, None)
+    encode_with_paxos_vote(key, version_set, suspect, None)
 }
 
 /// Encodes a key's versions and version vector as its record, like [`encode_record`], but with this
 /// replica's Paxos vote.
-pub(crate) fn encode_with_vote(
+pub(crate) fn encode_with_paxos_vote(
     key: &RecordKey,
     version_set: VersionSet,
     suspect: bool,
@@ -142,19 +142,20 @@ pub(crate) fn encode_with_vote(
         suspect,
         vote,
     };
-    let bytes = format::encode_reusing_buffer(key, &mut record);
+    let bytes = format::encode_and_share_buffer(key, &mut record);
     LocalRecord::Present(Arc::new(StoredRecord::new(record, bytes)))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{message::BucketId, model::versions::tests::sample};
+    use crate::{message::BucketId, model::versions::tests::fixtures};
 
     #[test]
     fn stored_value_shares_memory_with_encoded_record() {
         let key = RecordKey::new(1, BucketId(2), "key".into());
-        let version_set = sample::put(None, &mut sample::dot_allocator(1), 1, &[], Some("value"));
+        let version_set =
+            fixtures::put(None, &mut fixtures::dot_allocator(1), 1, &[], Some("value"));
         let LocalRecord::Present(stored) = encode_record(&key, version_set, false) else {
             panic!("expected a present record");
         };
@@ -165,14 +166,17 @@ mod tests {
 
     #[test]
     fn has_bytes_compares_length_and_content() {
-        let stored = StoredRecord::new(Record::of(VersionSet::new()), vec![0; 40].into());
+        let stored = StoredRecord::new(
+            Record::from_version_set(VersionSet::new()),
+            vec![0; 40].into(),
+        );
         for length in 0..60 {
-            assert_eq!(stored.has_bytes(&vec![0; length]), length == 40);
+            assert_eq!(stored.has_same_encoding(&vec![0; length]), length == 40);
         }
         for at in 0..40 {
             let mut other = [0; 40];
             other[at] = 1;
-            assert!(!stored.has_bytes(&other));
+            assert!(!stored.has_same_encoding(&other));
         }
     }
 }

@@ -14,7 +14,7 @@ use quorate_ring::{NodeId, NodeUuid};
 use xxhash_rust::xxh3::xxh3_64_with_secret;
 
 use crate::{
-    model::versions::{ContextKey, HlcTimestamp, VersionSet, codec},
+    model::versions::{ContextMacKey, HlcTimestamp, VersionSet, codec},
     replica::LocalRecord,
     storage::{RecordKey, format, merkle_trie::Depth},
 };
@@ -37,9 +37,9 @@ impl fmt::Debug for RecordHasher {
 }
 
 impl RecordHasher {
-    pub(crate) fn new(cluster: &ContextKey, me: NodeId) -> Self {
+    pub(crate) fn new(cluster: &ContextMacKey, me: NodeId) -> Self {
         let mut secret = [0; SECRET_BYTES];
-        cluster.derive("leaf hashes", &mut secret);
+        cluster.derive_secret("leaf hashes", &mut secret);
         Self {
             secret,
             me,
@@ -68,7 +68,7 @@ impl RecordHasher {
         if version_set.version_vector().is_empty() {
             return 0;
         }
-        self.begin_record(key);
+        self.begin_record_hash(key);
         codec::put_version_vector(&mut self.scratch, version_set.version_vector());
         for (dot, sibling) in version_set.siblings() {
             let never_expires = sibling.expires_at_ms.is_none();
@@ -99,51 +99,51 @@ impl RecordHasher {
     /// Returns the hash of a record's stored bytes. Unlike the record's Merkle hash, it also covers the
     /// ids of recent operations.
     pub(crate) fn hash_stored_bytes(&mut self, store_key: &[u8], record: &[u8]) -> u64 {
-        self.begin_non_record(0, store_key);
+        self.begin_tagged_hash(0, store_key);
         self.scratch.put_slice(record);
         self.finish()
     }
 
     /// Like [`hash_stored_bytes`](Self::hash_stored_bytes), but ignores the Paxos vote, in which the replicas
     /// of a strong key differ even if they agree.
-    pub(crate) fn hash_without_vote(&mut self, store_key: &Bytes, record: &Bytes) -> u64 {
-        let shared = format::without_vote(store_key, record);
+    pub(crate) fn hash_without_paxos_vote(&mut self, store_key: &Bytes, record: &Bytes) -> u64 {
+        let shared = format::strip_paxos_vote(store_key, record);
         self.hash_stored_bytes(store_key, shared.as_ref().unwrap_or(record))
     }
 
     /// Returns a hash for a corrupt record. It differs on every node, so the record never compares
     /// as equal.
     pub(crate) fn hash_corrupt_record(&mut self, key: &RecordKey) -> u64 {
-        self.begin_record(key);
+        self.begin_record_hash(key);
         self.finish_with_node_id()
     }
 
     /// Returns a hash for a leaf whose keys cannot be read. It differs on every node.
     pub(crate) fn hash_unreadable_leaf(&mut self, leaf: u32) -> u64 {
-        self.begin_non_record(u64::MAX, &leaf.to_le_bytes());
+        self.begin_tagged_hash(u64::MAX, &leaf.to_le_bytes());
         self.finish_with_node_id()
     }
 
     /// Returns a check value for stored leaf hashes. It depends on the hash key, the data directory,
     /// its boot counter, and the depth of the trees.
-    pub(crate) fn hash_boot_identity(
+    pub(crate) fn stored_tree_check_value(
         &mut self,
         (uuid, boot): (NodeUuid, u64),
         depth: Depth,
     ) -> u64 {
-        self.begin_non_record(boot, &uuid.get().to_le_bytes());
+        self.begin_tagged_hash(boot, &uuid.get().to_le_bytes());
         self.scratch.put_u8(depth.bits());
         self.finish_with_node_id()
     }
 
-    fn begin_record(&mut self, key: &RecordKey) {
+    fn begin_record_hash(&mut self, key: &RecordKey) {
         self.scratch.clear();
         key.feed_to_hasher(|part| self.scratch.put_slice(part));
     }
 
     /// Starts hashing an input that is not a record. `kind` is hashed too, so that different kinds of
     /// input get different hashes.
-    fn begin_non_record(&mut self, kind: u64, name: &[u8]) {
+    fn begin_tagged_hash(&mut self, kind: u64, name: &[u8]) {
         self.scratch.clear();
         self.scratch.put_u64_le(kind);
         self.scratch.put_u64_le(name.len() as u64);

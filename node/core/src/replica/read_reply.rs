@@ -6,11 +6,11 @@ use bytes::Bytes;
 
 use super::{
     Replica,
-    job::FetchOptions,
+    key_job::FetchOptions,
     local_record::{LocalRecord, StoredRecord},
 };
 use crate::{
-    message::{Message, ReplicaState, RpcId, fetch::FetchReply},
+    message::{Message, ReplicaKeyState, RpcId, fetch_record::FetchReply},
     storage::{
         RecordKey,
         format::{self, Record},
@@ -19,14 +19,14 @@ use crate::{
 
 /// A read sends the hash of its cached record only if the record has this many recent operation ids. For
 /// smaller records, the bytes saved do not justify hashing on both nodes.
-const CACHED_HASH_OPS_MIN: usize = 8;
+const OP_IDS_MIN_TO_SEND_HASH: usize = 8;
 
 impl Replica {
     /// Returns a cached record whose hash a read should send, so that replicas with identical bytes can omit
     /// them. The record may be outdated, but it is used only if a replica confirms the hash.
     pub(crate) fn cached_record_for_read(&self, key: &RecordKey) -> Option<Arc<StoredRecord>> {
         let stored = self.cache.peek(&key.into())?;
-        (stored.record.version_set.recent_op_count() >= CACHED_HASH_OPS_MIN)
+        (stored.record.version_set.recent_op_count() >= OP_IDS_MIN_TO_SEND_HASH)
             .then(|| Arc::clone(stored))
     }
 
@@ -48,25 +48,26 @@ impl Replica {
         let is_incomplete = !self.counts_for_reads;
         let mut digest = false;
         let (state, suspect) = match local {
-            LocalRecord::Absent => (ReplicaState::Absent, is_incomplete),
-            LocalRecord::Unreadable => (ReplicaState::Unreadable, true),
+            LocalRecord::Absent => (ReplicaKeyState::Absent, is_incomplete),
+            LocalRecord::Unreadable => (ReplicaKeyState::Unreadable, true),
             LocalRecord::Present(stored)
                 if cached_hash.is_some_and(|cached_hash| cached_hash == stored.fingerprint()) =>
             {
                 (
-                    ReplicaState::NotModified,
+                    ReplicaKeyState::NotModified,
                     is_incomplete || stored.record.suspect,
                 )
             }
             LocalRecord::Present(stored) => {
                 let suspect = is_incomplete || stored.record.suspect;
-                digest = !suspect && digest_threshold.is_some_and(|max| values_exceed(stored, max));
+                digest = !suspect
+                    && digest_threshold.is_some_and(|max| values_exceed_bytes(stored, max));
                 let bytes = if digest {
                     without_values(key, &stored.record)
                 } else {
                     stored.bytes.clone()
                 };
-                (ReplicaState::Present(bytes), suspect)
+                (ReplicaKeyState::Present(bytes), suspect)
             }
         };
         Message::Fetched {
@@ -83,7 +84,7 @@ impl Replica {
 }
 
 /// True if the record's values are larger than `max` bytes.
-fn values_exceed(stored: &StoredRecord, max: u32) -> bool {
+fn values_exceed_bytes(stored: &StoredRecord, max: u32) -> bool {
     let max = usize::try_from(max).unwrap_or(usize::MAX);
     let values = || {
         let siblings = stored.record.version_set.siblings();

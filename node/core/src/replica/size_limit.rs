@@ -7,7 +7,7 @@
 
 use bytes::Bytes;
 
-use super::{job::Rejection, local_record::StoredRecord};
+use super::{key_job::Rejection, local_record::StoredRecord};
 use crate::{
     model::versions::VersionSet,
     storage::{
@@ -29,12 +29,12 @@ struct RecordSize {
 }
 
 impl RecordSize {
-    fn of(state: &VersionSet, encoded: usize, now_ms: u64) -> Self {
+    fn measure(state: &VersionSet, encoded: usize, now_ms: u64) -> Self {
         let visible = state.rules().conflicts(0).total_bytes;
         let mut size = Self { encoded, visible };
         for (_, sibling) in state.siblings() {
             let bytes = sibling.value.as_ref().map_or(0, Bytes::len);
-            if sibling.is_live_value(now_ms) || state.rules().computes_version() {
+            if sibling.is_live_value(now_ms) || state.rules().has_derived_sibling() {
                 size.visible += bytes;
             } else {
                 size.encoded -= bytes;
@@ -52,14 +52,14 @@ pub(super) fn check_record_size(
     bytes_max: usize,
     now_ms: u64,
 ) -> Result<(), Rejection> {
-    let new = RecordSize::of(&after.record.version_set, after.bytes.len(), now_ms);
+    let new = RecordSize::measure(&after.record.version_set, after.bytes.len(), now_ms);
     let bytes = new.encoded.max(new.visible);
     if bytes <= bytes_max {
         return Ok(());
     }
     let old = before.map_or_else(RecordSize::default, |before| {
-        let encoded = format::encode(key, &Record::of(before.clone()));
-        RecordSize::of(before, encoded.len(), now_ms)
+        let encoded = format::encode(key, &Record::from_version_set(before.clone()));
+        RecordSize::measure(before, encoded.len(), now_ms)
     });
     let shows_less = new.visible < old.visible
         && new.encoded <= bytes_max.max(old.encoded + WRITE_OVERHEAD_BYTES);

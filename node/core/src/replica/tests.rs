@@ -16,12 +16,12 @@ use crate::{
 const MODES: [Mode; 4] = [Mode::Siblings, Mode::Lww, Mode::Counter, Mode::Strong];
 
 fn merge(shared: &mut SharedState, key: &RecordKey, state: VersionSet) {
-    let record = Record::of(state);
+    let record = Record::from_version_set(state);
     let bytes = format::encode(key, &record);
-    let merge = Merge::of(record, bytes, shared.replica.gc_epoch(key.token));
+    let merge = Merge::from_peer_record(record, bytes, shared.replica.gc_epoch(key.token));
     shared
         .cx()
-        .submit_for(Caller::Nobody, key, Job::Merge(merge));
+        .submit_job_for(Caller::Nobody, key, Job::Merge(merge));
 }
 
 /// Returns the name of the test bucket that has this mode.
@@ -60,7 +60,7 @@ fn node_with_all_modes() -> (Fixture, Vec<VersionSet>) {
         }
     }
     let states = fixture
-        .table(Table::Objects)
+        .table_contents(Table::Objects)
         .into_iter()
         .map(|(key, bytes)| {
             format::decode(&RecordKey::parse(&key).unwrap(), &bytes)
@@ -74,7 +74,7 @@ fn node_with_all_modes() -> (Fixture, Vec<VersionSet>) {
 #[should_panic(expected = "writes complete in order")]
 fn out_of_order_write_completion_panics() {
     let (_, states) = node_with_all_modes();
-    let mut shared = fixture::shared(1);
+    let mut shared = fixture::shared_state(1);
     for name in ["a", "b"] {
         let key = fixture::record_key(&shared.cluster, name);
         merge(&mut shared, &key, states[0].clone());
@@ -84,7 +84,7 @@ fn out_of_order_write_completion_panics() {
         if let Command::Read { io_id, .. } = command {
             shared
                 .replica
-                .handle_read(shared.out.io_id_counter(), io_id, [Ok(None)]);
+                .on_read_completed(shared.out.io_id_counter(), io_id, [Ok(None)]);
         } else {
             writes.push(command.io_id());
         }
@@ -128,6 +128,6 @@ fn records_of_wrong_bucket_mode_do_not_panic() {
     assert!(
         requests
             .into_iter()
-            .all(|request| fixture.reply(request).is_some())
+            .all(|request| fixture.reply_for(request).is_some())
     );
 }

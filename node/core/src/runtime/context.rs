@@ -2,7 +2,7 @@
 //!
 //! [`SharedState`] owns this state. [`Cx`] borrows it for one call into one component.
 
-mod timestamps;
+mod cluster_clock;
 
 use std::{any::Any, fmt::Debug, time::Duration};
 
@@ -16,19 +16,20 @@ use rand_pcg::Pcg64Mcg;
 pub(crate) use super::request_origin::{OpenRequests, Origin, RequestUrgency};
 use crate::{
     cluster::{
-        Cluster, buckets::BadCatalogue, hybrid_clock::HybridClock, majority_cache::MajorityCache,
-        options::Options, peer_latency::PeerLatencies,
+        Cluster, buckets::CatalogueDecodeError, hybrid_clock::HybridClock,
+        majority_quorum_cache::MajorityQuorumCache, node_options::Options,
+        peer_latency::PeerLatencies,
     },
     effect::{
-        activity::timeline::CallKind,
-        api::{Moment, Output},
-        event::Event,
-        notice::Notice,
+        internal_message::OperationNotice,
+        node_io::{ClockReading, Output},
+        observability_event::Event,
         outbox::Outbox,
+        request_tracking::timeline::CallKind,
     },
-    message::{Message, RpcId, TrafficClass, gc::GcMessage, ring::RingMessage},
+    message::{Message, RpcId, TrafficClass, gc::GcMessage, ring_change::RingMessage},
     model::{
-        format_gate::ERROR_CAUSES,
+        format_gate::ERROR_CAUSES_GATE,
         gc_epoch::GcEpoch,
         limits::Limits,
         quorum::Nodes,
@@ -36,12 +37,15 @@ use crate::{
     },
     replica::{Caller, Job, LocalRecord, Location, OpHandle, Rejection, Replica, StoredRecord},
     runtime::{
-        governor::{Governor, RequestKind},
-        operation_step::{Flow, Input, OpTags},
+        background_throttle::{Governor, RequestKind},
+        long_poll_permits::WakePermits,
+        operation_inputs::{Flow, Input, OperationFlags},
         read_repair::ReadRepairs,
-        wake_permits::WakePermits,
     },
-    storage::{RecordKey, gap::in_gaps, gc_epochs::slot_of, identity::lifecycle::Lifecycle},
+    storage::{
+        RecordKey, data_dir_identity::process_state::Lifecycle, gc_epochs::slot_of_token,
+        lost_range::is_in_lost_range,
+    },
 };
 
 /// The state machine of a client request or a background task.
@@ -52,21 +56,21 @@ pub(crate) trait Operation: Any + Debug + Send {
     fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow;
 
     /// Returns when the operation's next [`Input::Timeout`] is due.
-    fn wait(&self) -> Flow;
+    fn wait_for_next_timeout(&self) -> Flow;
 
     /// Returns the properties by which the operation is indexed. Called once, when the operation starts.
-    fn tags(&self) -> OpTags {
-        OpTags::default()
+    fn operation_flags(&self) -> OperationFlags {
+        OperationFlags::default()
     }
 }
 
 /// The context of a call into a component: everything it may use besides its own state.
 #[derive(Debug)]
 pub(crate) struct Cx<'a> {
-    pub(crate) now: Moment,
+    pub(crate) now: ClockReading,
     pub(crate) limits: &'a Limits,
     pub(crate) cluster: &'a Cluster,
-    /// This node's stored records. Submit jobs with [`Cx::submit`], which checks each job first.
+    /// This node's stored records. Submit jobs with [`Cx::submit_job`], which checks each job first.
     pub(crate) replica: &'a mut Replica,
     /// The read repairs in progress.
     pub(crate) repairs: &'a mut ReadRepairs,
@@ -77,7 +81,7 @@ pub(crate) struct Cx<'a> {
     /// Paces background work.
     pub(crate) governor: &'a mut Governor,
     pub(crate) wake_permits: &'a mut WakePermits,
-    pub(crate) majorities: &'a mut MajorityCache,
+    pub(crate) majorities: &'a mut MajorityQuorumCache,
     /// The client requests in progress.
     load: &'a mut OpenRequests,
     pub(crate) rng: &'a mut Pcg64Mcg,
@@ -96,7 +100,7 @@ pub(crate) struct SharedState {
     pub(crate) clock: HybridClock,
     pub(crate) governor: Governor,
     pub(crate) wake_permits: WakePermits,
-    majorities: MajorityCache,
+    majorities: MajorityQuorumCache,
     pub(crate) load: OpenRequests,
     pub(crate) rng: Pcg64Mcg,
     pub(crate) out: Outbox,
@@ -107,7 +111,7 @@ impl SharedState {
     /// # Errors
     ///
     /// If the stored catalogue cannot be read.
-    pub(crate) fn new(options: &Options, now: Moment) -> Result<Self, BadCatalogue> {
+    pub(crate) fn new(options: &Options, now: ClockReading) -> Result<Self, CatalogueDecodeError> {
         let mut rng = Pcg64Mcg::seed_from_u64(options.seed);
         let cluster = Cluster::new(options, rng.random(), now)?;
         let gc_epochs = options.stored_ring.gc_epochs();
@@ -123,12 +127,12 @@ impl SharedState {
             clock: HybridClock::new(),
             governor: Governor::new(options.stored_ring.transfer_share),
             wake_permits: WakePermits::default(),
-            majorities: MajorityCache::default(),
+            majorities: MajorityQuorumCache::default(),
             load: OpenRequests::default(),
             // Start operation handles in the lower half of their range, so that they never overflow.
             out: Outbox::new(
                 options.me,
-                rng.random::<u64>() >> (u64::BITS - RpcId::OPERATION_BITS + 1),
+                rng.random::<u64>() >> (u64::BITS - RpcId::OPERATION_ID_BITS + 1),
             ),
             spawned: Vec::new(),
             rng,
@@ -187,7 +191,7 @@ impl Cx<'_> {
         {
             // Leave a quarter free, so that a flood of large reads cannot block writes or small reads.
             let reads_max = self.limits.request_bytes_max - self.limits.request_bytes_max / 4;
-            return self.reserve_below(reads_max, bytes, size);
+            return self.reserve_memory_within(reads_max, bytes, size);
         }
         Ok(())
     }
@@ -199,21 +203,21 @@ impl Cx<'_> {
         reserved: &mut usize,
         record: &StoredRecord,
     ) -> Result<(), ErrorBody> {
-        const UNCOUNTED_BYTES: usize = 64 << 10;
-        if record.bytes.len() <= UNCOUNTED_BYTES {
+        const UNRESERVED_RECORD_BYTES_MAX: usize = 64 << 10;
+        if record.bytes.len() <= UNRESERVED_RECORD_BYTES_MAX {
             return Ok(());
         }
         // The limit is higher than for gets, so they cannot starve writes, but leaves room for small
         // requests.
         let bytes_max = self.limits.request_bytes_max / 8 * 7;
-        self.reserve_below(bytes_max, reserved, record.bytes.len())
+        self.reserve_memory_within(bytes_max, reserved, record.bytes.len())
     }
 
     pub(crate) const fn release_memory(&mut self, reserved: usize) {
         self.load.bytes -= reserved;
     }
 
-    fn reserve_below(
+    fn reserve_memory_within(
         &mut self,
         bytes_max: usize,
         reserved: &mut usize,
@@ -238,7 +242,7 @@ impl Cx<'_> {
                 // Report only the latency of gets and writes to the governor, which paces background work.
                 // Other requests wait for many nodes, so their latency does not show this node's load.
                 if let (RequestUrgency::Urgent(since), Some(kind)) =
-                    (urgency, RequestKind::of(&response))
+                    (urgency, RequestKind::from_response(&response))
                 {
                     self.governor
                         .record_latency(kind, self.now.mono.since(since));
@@ -247,15 +251,15 @@ impl Cx<'_> {
                 {
                     got.background_share = Some(self.governor.grant_share_to_peer());
                 }
-                *self.load.counter_mut(urgency) -= 1;
+                *self.load.open_count_mut(urgency) -= 1;
                 self.load.bytes -= bytes;
                 self.out.push(Output::Reply { id, response });
             }
             Origin::Peer { node, rpc } => {
                 if let Response::Error(error) = &mut response
-                    && !ERROR_CAUSES.is_open(self.cluster.version())
+                    && !ERROR_CAUSES_GATE.is_enabled_at(self.cluster.version())
                 {
-                    compat::downgrade(error);
+                    compat::strip_new_error_fields(error);
                 }
                 self.out.send(
                     node,
@@ -269,21 +273,23 @@ impl Cx<'_> {
                 bytes,
             } => {
                 self.load.bytes -= bytes;
-                self.out
-                    .notify(query, Notice::ReadResponse(number, Box::new(response)));
+                self.out.notify_operation(
+                    query,
+                    OperationNotice::ReadResponse(number, Box::new(response)),
+                );
             }
         }
     }
 
     /// Ends an operation with this response.
-    pub(crate) fn finish(&mut self, origin: Origin, response: Response) -> Flow {
+    pub(crate) fn finish_with(&mut self, origin: Origin, response: Response) -> Flow {
         self.reply(origin, response);
         Flow::Finished
     }
 
     /// Ends an operation with this error.
-    pub(crate) fn fail(&mut self, origin: Origin, error: ErrorBody) -> Flow {
-        self.finish(origin, Response::Error(error))
+    pub(crate) fn fail_with(&mut self, origin: Origin, error: ErrorBody) -> Flow {
+        self.finish_with(origin, Response::Error(error))
     }
 
     /// Starts an operation. It enters the node's table before any operation gets another input.
@@ -292,19 +298,19 @@ impl Cx<'_> {
     }
 
     /// Runs `submit`, batching the jobs it submits into one store read and one write. Each job is still
-    /// checked and completed individually. Submit at most [`Limits::keys_per_slice`] jobs.
-    pub(crate) fn batch_jobs<T>(&mut self, submit: impl FnOnce(&mut Self) -> T) -> T {
-        self.replica.begin_slice();
+    /// checked and completed individually. Submit at most [`Limits::keys_per_job_group`] jobs.
+    pub(crate) fn batch_replica_jobs<T>(&mut self, submit: impl FnOnce(&mut Self) -> T) -> T {
+        self.replica.begin_job_group();
         let result = submit(self);
-        self.replica.end_slice(self.out.io_id_counter());
+        self.replica.end_job_group(self.out.io_id_counter());
         result
     }
 
-    pub(crate) fn submit(&mut self, op: OpHandle, location: impl Into<Location>, job: Job) {
-        self.submit_for(Caller::Op(op), location, job);
+    pub(crate) fn submit_job(&mut self, op: OpHandle, location: impl Into<Location>, job: Job) {
+        self.submit_job_for(Caller::Op(op), location, job);
     }
 
-    pub(crate) fn submit_for(
+    pub(crate) fn submit_job_for(
         &mut self,
         caller: Caller,
         location: impl Into<Location>,
@@ -312,11 +318,13 @@ impl Cx<'_> {
     ) {
         if let Caller::Op(op) = caller {
             let me = self.cluster.me;
-            self.out.activity.on_call(op, me, CallKind::Disk);
+            self.out
+                .activity
+                .on_peer_or_disk_call(op, me, CallKind::Disk);
         }
         let location = location.into();
         let record_key = &location.key;
-        if self.replica.is_quarantining() {
+        if self.replica.is_quarantining_records() {
             return self
                 .replica
                 .reject_at_limit(caller, location, Limit::Quarantining);
@@ -344,8 +352,8 @@ impl Cx<'_> {
         if let Job::Merge(merge) | Job::MergeSynced(merge) = &mut job
             && let Some(ballot) = merge.incoming.ballot()
         {
-            merge.may_vote =
-                self.may_vote(record_key) && self.is_paxos_round_valid(record_key, ballot.round);
+            merge.may_vote = self.may_vote_in_paxos(record_key)
+                && self.is_paxos_round_valid(record_key, ballot.round);
         } else if let Job::Merge(merge) | Job::MergeSynced(merge) = &job
             && let Some(timestamp) = merge.incoming.timestamp()
             && !self.clock.observe(timestamp, self.now)
@@ -359,14 +367,14 @@ impl Cx<'_> {
         }
         let io_ids = self.out.io_id_counter();
         self.replica
-            .submit(self.limits, io_ids, location, caller, job);
+            .submit_job(self.limits, io_ids, location, caller, job);
     }
 
     /// Deletes an index entry of a record, unless this node's copy of the record has the entry's term.
     pub(crate) fn delete_stale_index_entry(&mut self, key: &RecordKey, entry: Bytes) {
         let bucket = self.cluster.catalogue.info(key.bucket);
         let indexes = bucket.map_or(&[][..], |bucket| &bucket.indexes);
-        self.submit_for(
+        self.submit_job_for(
             Caller::Nobody,
             key,
             Job::DeleteIndexEntry(entry, indexes.into()),
@@ -374,14 +382,17 @@ impl Cx<'_> {
     }
 
     /// Whether copies on this node may count towards a quorum.
-    pub(crate) fn may_acknowledge(&self) -> bool {
+    pub(crate) fn counts_toward_quorums(&self) -> bool {
         self.cluster.may_count_for_quorum(self.replica.lifecycle())
     }
 
     /// Whether this node may act as a Paxos acceptor for a strongly consistent key: the cluster
     /// configuration lists its current data directory, and that directory has lost no data.
-    pub(crate) fn may_vote(&self, record_key: &RecordKey) -> bool {
-        let directory = self.cluster.config.strong_directory(self.cluster.me);
+    pub(crate) fn may_vote_in_paxos(&self, record_key: &RecordKey) -> bool {
+        let directory = self
+            .cluster
+            .config
+            .data_dir_id_for_strong_keys(self.cluster.me);
         let is_local = || {
             !self
                 .cluster
@@ -393,7 +404,7 @@ impl Cx<'_> {
         (lifecycle == Lifecycle::Serving || (lifecycle == Lifecycle::ServingSite && is_local()))
             && directory == Some(self.replica.identity().uuid)
             && self.cluster.is_owned_here(record_key)
-            && !in_gaps(
+            && !is_in_lost_range(
                 &self.replica.non_voting_gaps,
                 record_key.bucket,
                 record_key.token,
@@ -407,7 +418,11 @@ impl Cx<'_> {
     }
 
     /// True if this node's copy of a strongly consistent key may count in a read quorum as Paxos-accepted.
-    pub(crate) fn counts_as_accepted(&self, record_key: &RecordKey, state: &LocalRecord) -> bool {
+    pub(crate) fn counts_as_paxos_accepted(
+        &self,
+        record_key: &RecordKey,
+        state: &LocalRecord,
+    ) -> bool {
         let accepted = match state {
             LocalRecord::Unreadable => false,
             LocalRecord::Absent => true,
@@ -421,7 +436,7 @@ impl Cx<'_> {
                     })
             }
         };
-        accepted && self.may_vote(record_key)
+        accepted && self.may_vote_in_paxos(record_key)
     }
 
     /// True if this data directory may lack records that its node has acknowledged.
@@ -436,8 +451,8 @@ impl Cx<'_> {
 
     /// Tells a peer that its record was read under an outdated GC epoch, and sends it the current one.
     pub(crate) fn send_gc_epoch(&mut self, to: NodeId, token: u64) {
-        let slot = slot_of(token);
-        let gc_epoch = self.replica.gc_epochs.of_slot(slot);
+        let slot = slot_of_token(token);
+        let gc_epoch = self.replica.gc_epochs.epoch_of_slot(slot);
         if to != self.cluster.me {
             let body = GcMessage::StaleGcEpoch { slot, gc_epoch };
             self.out
@@ -464,7 +479,7 @@ impl Cx<'_> {
             .collect();
         order.sort_by_key(|node| {
             let own = *node != self.cluster.me;
-            let suspect = self.cluster.gossip.state(*node) == Some(MemberState::Suspect);
+            let suspect = self.cluster.gossip.member_state(*node) == Some(MemberState::Suspect);
             let draining = self.cluster.draining.contains(node);
             (
                 own,
@@ -499,7 +514,7 @@ impl Cx<'_> {
     /// The cluster's time in unix milliseconds. None until a majority of the clocks has confirmed
     /// it. Only this time may be used to set a value's expiry time, or to expire a value.
     pub(crate) fn cluster_time_ms(&self) -> Option<u64> {
-        self.clock.confirmed_ms(self.now)
+        self.clock.majority_confirmed_time_ms(self.now)
     }
 
     /// Returns the time against which a record's values are checked for expiry. `None` if a value

@@ -22,10 +22,10 @@ use quorate_gossip::Instant;
 use smallvec::SmallVec;
 
 use crate::{
-    effect::outbox::{Continuation, ScanPurpose},
+    effect::outbox::{AfterPersistAction, ScanPurpose},
     replica::{RecordChange, RecordWrite},
     runtime::context::Cx,
-    storage::{Command, IoId, ScanBounds, ScanResult, Table, Write, gap::RecordLoss},
+    storage::{Command, IoId, ScanBounds, ScanResult, Table, Write, lost_range::RecordLoss},
 };
 
 /// How long maintenance waits when it is blocked by a full disk or by corruption.
@@ -50,18 +50,18 @@ pub(crate) trait DerivedTable: fmt::Debug {
     fn invalidate_on_disk(&self, loss: RecordLoss) -> Option<Write>;
 
     /// Takes one step of background work, such as a build or a trim. `busy` is the time since the last
-    /// [`Trigger::Due`], by which a table paces itself.
+    /// [`MaintenanceTrigger::Due`], by which a table paces itself.
     fn maintain(
         &mut self,
         cx: &mut Cx<'_>,
-        trigger: Trigger<'_>,
+        trigger: MaintenanceTrigger<'_>,
         busy: Duration,
     ) -> MaintenanceStep;
 }
 
 /// Why [`DerivedTable::maintain`] is called.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Trigger<'a> {
+pub(crate) enum MaintenanceTrigger<'a> {
     /// The table's wait is over, or it was configured or invalidated.
     Due,
     /// The store has read the requested page. `more` is true if the range may have further rows.
@@ -85,7 +85,7 @@ pub(crate) enum MaintenanceStep {
 
 /// What the maintenance of a table waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum WaitingFor {
+enum MaintenanceWait {
     Time,
     Scan(IoId),
     Write(IoId),
@@ -93,15 +93,15 @@ enum WaitingFor {
 
 #[derive(Clone, Copy, Debug)]
 struct MaintenanceTask {
-    awaits: WaitingFor,
+    awaits: MaintenanceWait,
     /// When the task is next due. While it waits for the store, when its current step began.
     due: Instant,
 }
 
 impl MaintenanceTask {
-    const fn at(due: Instant) -> Self {
+    const fn due_at(due: Instant) -> Self {
         Self {
-            awaits: WaitingFor::Time,
+            awaits: MaintenanceWait::Time,
             due,
         }
     }
@@ -117,11 +117,11 @@ impl MaintenanceSchedule {
         let waiting = self
             .0
             .values()
-            .filter(|task| task.awaits == WaitingFor::Time);
+            .filter(|task| task.awaits == MaintenanceWait::Time);
         waiting.map(|task| task.due).min()
     }
 
-    fn awaited_by_table(&self, position: usize) -> Option<WaitingFor> {
+    fn maintenance_wait_of(&self, position: usize) -> Option<MaintenanceWait> {
         self.0.get(&position).map(|task| task.awaits)
     }
 }
@@ -139,12 +139,12 @@ impl DerivedTables<'_> {
         for (position, table) in self.tables.into_iter().enumerate() {
             table.configure(cx);
             if matches!(
-                self.schedule.awaited_by_table(position),
-                Some(WaitingFor::Time) | None
+                self.schedule.maintenance_wait_of(position),
+                Some(MaintenanceWait::Time) | None
             ) {
                 self.schedule
                     .0
-                    .insert(position, MaintenanceTask::at(cx.now.mono));
+                    .insert(position, MaintenanceTask::due_at(cx.now.mono));
             }
         }
     }
@@ -157,13 +157,13 @@ impl DerivedTables<'_> {
         batch: &mut Vec<Write>,
     ) {
         let first_row = batch.len();
-        for write in cx.replica.record_writes(io_id) {
+        for write in cx.replica.records_in_store_command(io_id) {
             for table in &mut self.tables {
                 table.stage_rows(cx, write, batch);
             }
         }
-        let bytes = batch[first_row..].iter().map(Write::bytes).sum();
-        cx.replica.count_derived_bytes(io_id, bytes);
+        let bytes = batch[first_row..].iter().map(Write::size_bytes).sum();
+        cx.replica.charge_derived_row_bytes(io_id, bytes);
     }
 
     /// Notifies all tables that the oldest staged write completed. `change` is `None` if the disk was full.
@@ -178,12 +178,12 @@ impl DerivedTables<'_> {
         for (position, table) in self.tables.into_iter().enumerate() {
             table.invalidate(cx, loss);
             if !matches!(
-                self.schedule.awaited_by_table(position),
-                Some(WaitingFor::Write(_))
+                self.schedule.maintenance_wait_of(position),
+                Some(MaintenanceWait::Write(_))
             ) {
                 self.schedule
                     .0
-                    .insert(position, MaintenanceTask::at(cx.now.mono));
+                    .insert(position, MaintenanceTask::due_at(cx.now.mono));
             }
         }
     }
@@ -199,7 +199,7 @@ impl DerivedTables<'_> {
 
     /// Runs the maintenance that is due.
     pub(crate) fn on_timeout(self, cx: &mut Cx<'_>) {
-        self.resume_maintenance(cx, Trigger::Due, WaitingFor::Time);
+        self.resume_maintenance(cx, MaintenanceTrigger::Due, MaintenanceWait::Time);
     }
 
     /// Passes a page to the table that has requested it.
@@ -210,21 +210,38 @@ impl DerivedTables<'_> {
         page: ScanResult<'_>,
         more: bool,
     ) {
-        self.resume_maintenance(cx, Trigger::Scanned { page, more }, WaitingFor::Scan(io_id));
+        self.resume_maintenance(
+            cx,
+            MaintenanceTrigger::Scanned { page, more },
+            MaintenanceWait::Scan(io_id),
+        );
     }
 
     /// Tells a table that the store has applied its batch.
     pub(crate) fn on_batch_written(self, cx: &mut Cx<'_>, io_id: IoId) {
-        self.resume_maintenance(cx, Trigger::Written, WaitingFor::Write(io_id));
+        self.resume_maintenance(
+            cx,
+            MaintenanceTrigger::Written,
+            MaintenanceWait::Write(io_id),
+        );
     }
 
     /// Notifies a table that its batch was rejected because the disk is full.
     pub(crate) fn on_batch_rejected(self, cx: &mut Cx<'_>, io_id: IoId) {
-        self.resume_maintenance(cx, Trigger::Rejected, WaitingFor::Write(io_id));
+        self.resume_maintenance(
+            cx,
+            MaintenanceTrigger::Rejected,
+            MaintenanceWait::Write(io_id),
+        );
     }
 
     /// Runs the next step of each table that has waited for `arrived`.
-    fn resume_maintenance(self, cx: &mut Cx<'_>, trigger: Trigger<'_>, arrived: WaitingFor) {
+    fn resume_maintenance(
+        self,
+        cx: &mut Cx<'_>,
+        trigger: MaintenanceTrigger<'_>,
+        arrived: MaintenanceWait,
+    ) {
         let now = cx.now.mono;
         for (position, table) in self.tables.into_iter().enumerate() {
             let Some(task) = self
@@ -236,9 +253,9 @@ impl DerivedTables<'_> {
                 continue;
             };
             let began = match arrived {
-                WaitingFor::Time if now < task.due => continue,
-                WaitingFor::Time => now,
-                WaitingFor::Scan(_) | WaitingFor::Write(_) => task.due,
+                MaintenanceWait::Time if now < task.due => continue,
+                MaintenanceWait::Time => now,
+                MaintenanceWait::Scan(_) | MaintenanceWait::Write(_) => task.due,
             };
             match run_maintenance_step(table, cx, trigger, began) {
                 Some(next) => self.schedule.0.insert(position, next),
@@ -252,11 +269,11 @@ impl DerivedTables<'_> {
 fn run_maintenance_step(
     table: &mut dyn DerivedTable,
     cx: &mut Cx<'_>,
-    trigger: Trigger<'_>,
+    trigger: MaintenanceTrigger<'_>,
     began: Instant,
 ) -> Option<MaintenanceTask> {
     // Go idle: the end of the quarantine invalidates the table, which schedules it again.
-    if cx.replica.is_quarantining() {
+    if cx.replica.is_quarantining_records() {
         return None;
     }
     let now = cx.now.mono;
@@ -264,7 +281,7 @@ fn run_maintenance_step(
     match table.maintain(cx, trigger, now.since(began)) {
         MaintenanceStep::Scan(table, bounds) => {
             let io_id = cx.out.new_io_id();
-            cx.out.scan(
+            cx.out.queue_store_scan(
                 ScanPurpose::DerivedTable,
                 Command::Scan {
                     io_id,
@@ -272,17 +289,17 @@ fn run_maintenance_step(
                     bounds,
                 },
             );
-            awaiting(WaitingFor::Scan(io_id))
+            awaiting(MaintenanceWait::Scan(io_id))
         }
         MaintenanceStep::Write(batch) if batch.is_empty() => {
-            run_maintenance_step(table, cx, Trigger::Written, began)
+            run_maintenance_step(table, cx, MaintenanceTrigger::Written, began)
         }
         MaintenanceStep::Write(batch) => {
             let io_id = cx.out.peek_io_id();
-            cx.out.persist(batch, Continuation::DerivedTable);
-            awaiting(WaitingFor::Write(io_id))
+            cx.out.persist(batch, AfterPersistAction::DerivedTable);
+            awaiting(MaintenanceWait::Write(io_id))
         }
-        MaintenanceStep::Wait(pause) => Some(MaintenanceTask::at(now + pause)),
+        MaintenanceStep::Wait(pause) => Some(MaintenanceTask::due_at(now + pause)),
         MaintenanceStep::Idle => None,
     }
 }

@@ -10,10 +10,10 @@ use quorate_ring::NodeId;
 use quorate_wire::Response;
 
 use crate::{
-    message::call::Call,
+    message::rpc::Call,
     runtime::{
         context::{Cx, Origin},
-        operation::{Flow, Input, Operation},
+        operation_table::{Flow, Input, Operation},
         scatter_gather::Gather,
     },
 };
@@ -27,7 +27,7 @@ pub(crate) fn poll_nodes<C: Call + Clone>(
     deadline: Instant,
     report: impl Fn(&Cx<'_>, &Gather<C>) -> Response + Send + 'static,
 ) {
-    let handle = cx.out.new_handle();
+    let handle = cx.out.new_op_handle();
     let mut responses = Gather::new(handle);
     responses.call_all(cx, nodes, call);
     let op = PollNodesOp {
@@ -54,18 +54,18 @@ impl<C: Call> Operation for PollNodesOp<C> {
             Input::Reply(reply) => self.responses.record_reply(cx, reply),
             Input::Timeout => {}
             Input::Notice(_) | Input::Cancel | Input::ConfigChanged | Input::GcEpochRaised => {
-                return self.wait();
+                return self.wait_for_next_timeout();
             }
         }
         if cx.now.mono < self.deadline
             && self.responses.pending().any(|node| cx.cluster.is_up(node))
         {
-            return self.wait();
+            return self.wait_for_next_timeout();
         }
-        cx.finish(self.origin, (self.report)(cx, &self.responses))
+        cx.finish_with(self.origin, (self.report)(cx, &self.responses))
     }
 
-    fn wait(&self) -> Flow {
+    fn wait_for_next_timeout(&self) -> Flow {
         Flow::WaitUntil(self.deadline)
     }
 }

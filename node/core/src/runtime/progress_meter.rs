@@ -9,7 +9,7 @@ use quorate_gossip::Instant;
 use quorate_wire::JobProgress;
 
 /// The rate is an average over one to two of these intervals.
-const INTERVAL: Duration = Duration::from_secs(15);
+const RATE_WINDOW: Duration = Duration::from_secs(15);
 /// After this time without a step, the earlier rate no longer predicts the time left.
 const STALLED_AFTER: Duration = Duration::from_secs(5);
 const MILLION: u32 = 1_000_000;
@@ -52,13 +52,13 @@ impl ProgressMeter {
             bytes: self.latest.bytes.saturating_add(bytes),
             millionths,
         };
-        if now.since(self.next_rate_start.at) >= INTERVAL {
+        if now.since(self.next_rate_start.at) >= RATE_WINDOW {
             self.rate_start = std::mem::replace(&mut self.next_rate_start, self.latest);
         }
     }
 
     /// Returns the bytes processed so far. A job persists this count with its cursor.
-    pub(crate) const fn bytes(&self) -> u64 {
+    pub(crate) const fn bytes_done(&self) -> u64 {
         self.latest.bytes
     }
 
@@ -68,13 +68,11 @@ impl ProgressMeter {
 
     pub(crate) fn progress(&self, now: Instant) -> JobProgress {
         let Self {
-            latest,
-            rate_start: base,
-            ..
+            latest, rate_start, ..
         } = self;
-        let ms = now.since(base.at).as_millis();
-        let rate = (u128::from(latest.bytes - base.bytes) * 1_000).checked_div(ms);
-        let covered = u128::from(latest.millionths.saturating_sub(base.millionths));
+        let ms = now.since(rate_start.at).as_millis();
+        let rate = (u128::from(latest.bytes - rate_start.bytes) * 1_000).checked_div(ms);
+        let covered = u128::from(latest.millionths.saturating_sub(rate_start.millionths));
         let ms_left =
             (u128::from(MILLION.saturating_sub(latest.millionths)) * ms).checked_div(covered);
         JobProgress {
@@ -89,7 +87,7 @@ impl ProgressMeter {
 }
 
 /// Returns the fraction of the token space below `token`, in millionths.
-pub(crate) fn millionths_below(token: u64) -> u32 {
+pub(crate) fn token_to_millionths(token: u64) -> u32 {
     u32::try_from((u128::from(token) * u128::from(MILLION)) >> u64::BITS).unwrap_or(MILLION)
 }
 

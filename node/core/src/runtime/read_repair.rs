@@ -15,8 +15,8 @@ use quorate_ring::NodeId;
 use crate::{
     cluster::Cluster,
     effect::{
-        event::Event,
-        notice::{Notice, RepairFailure, RepairOutcome},
+        internal_message::{OperationNotice, RepairFailure, RepairOutcome},
+        observability_event::Event,
         outbox::Outbox,
     },
     message::{RpcId, TrafficClass, WriteAck},
@@ -25,7 +25,7 @@ use crate::{
     storage::{
         RecordKey,
         format::{self, Record},
-        gc_epochs::slot_of,
+        gc_epochs::slot_of_token,
     },
 };
 
@@ -110,7 +110,7 @@ impl ReadRepairs {
             );
             return;
         }
-        let rpc = out.new_handle().first_rpc_id();
+        let rpc = out.new_op_handle().first_rpc_id();
         let mut waiting = BTreeSet::new();
         let mut version_set = merged.clone();
         let mut bytes = bytes.clone();
@@ -121,7 +121,7 @@ impl ReadRepairs {
             if version_set.merge(&old.version_set).is_ok() {
                 gc_epoch = gc_epoch.min(old.gc_epoch);
                 waiting = old.waiters;
-                let record = Record::of(version_set.clone());
+                let record = Record::from_version_set(version_set.clone());
                 bytes = format::encode(record_key, &record);
             } else {
                 notify_waiters(
@@ -149,12 +149,12 @@ impl ReadRepairs {
             replica,
             blocking: waiter.is_some(),
         });
-        let message = cluster.replicate_message(record_key, rpc, &bytes, gc_epoch);
+        let message = cluster.build_replicate_message(record_key, rpc, &bytes, gc_epoch);
         out.send(replica, TrafficClass::Data, message);
     }
 
     /// Handles a replica's acknowledgement of a repair. False if `rpc` belongs to no repair in progress.
-    pub(crate) fn on_verdict(
+    pub(crate) fn on_repair_ack(
         &mut self,
         out: &mut Outbox,
         from: NodeId,
@@ -193,7 +193,7 @@ impl ReadRepairs {
             return false;
         };
         if !cluster.is_owned_by(to, &record_key) {
-            return self.on_verdict(
+            return self.on_repair_ack(
                 out,
                 to,
                 rpc,
@@ -203,17 +203,17 @@ impl ReadRepairs {
         let resend_at = cluster.now.mono + rpc_timeout;
         if let Some(repair) = self.running.get_mut(&(record_key.clone(), to)) {
             repair.resend_at = resend_at;
-            let record = Record::of(repair.version_set.clone());
+            let record = Record::from_version_set(repair.version_set.clone());
             let gc_epoch = repair.gc_epoch;
             let bytes = format::encode(&record_key, &record);
-            let message = cluster.replicate_message(&record_key, rpc, &bytes, gc_epoch);
+            let message = cluster.build_replicate_message(&record_key, rpc, &bytes, gc_epoch);
             out.send(to, TrafficClass::Data, message);
         }
         true
     }
 
     /// Fails the repairs that got no response in time.
-    pub(crate) fn expire(&mut self, out: &mut Outbox, now: Instant) {
+    pub(crate) fn fail_timed_out_repairs(&mut self, out: &mut Outbox, now: Instant) {
         let stale = self
             .running
             .extract_if(.., |_, repair| repair.expires_at <= now);
@@ -239,10 +239,10 @@ impl ReadRepairs {
 
     /// Drops the read repairs of keys in `slot`, a token range in which tombstones were just purged.
     /// These repairs may carry deleted values.
-    pub(crate) fn cancel_in_slot(&mut self, slot: u8) {
-        let first = RecordKey::first(u64::from_be_bytes([slot, 0, 0, 0, 0, 0, 0, 0]));
+    pub(crate) fn cancel_in_gc_slot(&mut self, slot: u8) {
+        let first = RecordKey::token_lower_bound(u64::from_be_bytes([slot, 0, 0, 0, 0, 0, 0, 0]));
         let repairs = self.running.range((first, NodeId::new(0))..);
-        let old = repairs.take_while(|((key, _), _)| slot_of(key.token) == slot);
+        let old = repairs.take_while(|((key, _), _)| slot_of_token(key.token) == slot);
         let rpcs: Vec<_> = old.map(|((_, node), repair)| (*node, repair.rpc)).collect();
         for (node, rpc) in rpcs {
             if let Some(key) = self.rpcs.remove(&(node, rpc)) {
@@ -261,7 +261,7 @@ fn notify_waiters(
     for op in waiting {
         let rejection = rejection.cloned();
         let repaired = RepairOutcome { replica, rejection };
-        out.notify(op, Notice::Repaired(repaired));
+        out.notify_operation(op, OperationNotice::Repaired(repaired));
     }
 }
 

@@ -3,7 +3,7 @@
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 
-use crate::{effect::api::RequestId, message::RpcId, replica::OpHandle};
+use crate::{effect::node_io::RequestId, message::RpcId, replica::OpHandle};
 
 /// The recipient of an operation's response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,18 +46,18 @@ pub(crate) struct OpenRequests {
 
 impl OpenRequests {
     /// Counts a new client request as in progress, and returns the `Origin` to reply to.
-    pub(crate) const fn begin(
+    pub(crate) const fn begin_request(
         &mut self,
         id: RequestId,
         bytes: usize,
         urgency: RequestUrgency,
     ) -> Origin {
-        *self.counter_mut(urgency) += 1;
+        *self.open_count_mut(urgency) += 1;
         self.bytes += bytes;
         Origin::Client { id, bytes, urgency }
     }
 
-    pub(super) const fn counter_mut(&mut self, urgency: RequestUrgency) -> &mut usize {
+    pub(super) const fn open_count_mut(&mut self, urgency: RequestUrgency) -> &mut usize {
         match urgency {
             RequestUrgency::Urgent(_) | RequestUrgency::Background => &mut self.requests,
             RequestUrgency::LongPoll => &mut self.waiters,

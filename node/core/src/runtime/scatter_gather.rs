@@ -16,11 +16,11 @@ use quorate_ring::NodeId;
 
 use super::{
     context::Cx,
-    operation_step::{Flow, Reply, ReplyBody},
-    resend::ResendTimer,
+    operation_inputs::{Flow, Reply, ReplyBody},
+    resend_timer::ResendTimer,
 };
 use crate::{
-    message::{RpcId, call::Call},
+    message::{RpcId, rpc::Call},
     model::quorum::Quorum,
     replica::OpHandle,
 };
@@ -60,16 +60,16 @@ impl<C: Call, A> Gather<C, A> {
 
     /// Creates a second `Gather` for an operation that makes two kinds of calls concurrently. Its ids differ
     /// from the first one's, so [`is_current_rpc`](Self::is_current_rpc) distinguishes their replies.
-    pub(crate) fn secondary(operation: OpHandle) -> Self {
+    pub(crate) fn new_with_separate_ids(operation: OpHandle) -> Self {
         Self {
-            id: operation.first_rpc_id().farthest_round(),
+            id: operation.first_rpc_id().most_distant_round_id(),
             ..Self::new(operation)
         }
     }
 
     /// Begins the next round: discards all requests and responses, and stops the timer.
-    pub(crate) fn restart(&mut self) {
-        self.id = self.id.next_round();
+    pub(crate) fn begin_next_round(&mut self) {
+        self.id = self.id.next_round_id();
         self.nodes.clear();
         self.timer = None;
     }
@@ -108,8 +108,8 @@ impl<C: Call, A> Gather<C, A> {
     }
 
     /// Returns the sender and body of a reply, if the current round awaits it. The sender stays pending until
-    /// its response is [recorded](Self::record).
-    pub(crate) fn accept(&self, cx: &mut Cx<'_>, reply: Reply) -> Option<(NodeId, C::Reply)> {
+    /// its response is [recorded](Self::record_response).
+    pub(crate) fn accept_reply(&self, cx: &mut Cx<'_>, reply: Reply) -> Option<(NodeId, C::Reply)> {
         let from = reply.from;
         let pending = self
             .pending_request(from)
@@ -117,11 +117,11 @@ impl<C: Call, A> Gather<C, A> {
         if matches!(reply.body, ReplyBody::StaleEpoch) {
             self.send(cx, from, &pending.call);
         }
-        Some((from, reply.into_reply_to::<C>()?))
+        Some((from, reply.into_typed_reply::<C>()?))
     }
 
     /// Stores a node's response. No prior call is required: the local replica responds without a message.
-    pub(crate) fn record(&mut self, node: NodeId, response: A) {
+    pub(crate) fn record_response(&mut self, node: NodeId, response: A) {
         self.nodes.insert(node, CallState::Responded(response));
     }
 
@@ -132,7 +132,8 @@ impl<C: Call, A> Gather<C, A> {
 
     /// Returns the timer's current pause; zero without a timer.
     pub(crate) fn resend_interval(&self) -> Duration {
-        self.timer.map_or(Duration::ZERO, |timer| timer.pause())
+        self.timer
+            .map_or(Duration::ZERO, |timer| timer.current_pause())
     }
 
     /// Returns when the timer is due, or `deadline` if that is earlier.
@@ -142,7 +143,7 @@ impl<C: Call, A> Gather<C, A> {
     }
 
     /// Lets the operation sleep until the [next timeout](Self::next_timeout).
-    pub(crate) fn wait(&self, deadline: Instant) -> Flow {
+    pub(crate) fn wait_for_next_timeout(&self, deadline: Instant) -> Flow {
         Flow::WaitUntil(self.next_timeout(deadline))
     }
 
@@ -245,7 +246,7 @@ impl<C: Call, A> Gather<C, A> {
             })
     }
 
-    /// Ends the round, and returns its responses. The id is unchanged until [`restart`](Self::restart).
+    /// Ends the round, and returns its responses. The id is unchanged until [`begin_next_round`](Self::begin_next_round).
     pub(crate) fn take_responses(&mut self) -> LiteMap<NodeId, A> {
         self.timer = None;
         let nodes = std::mem::take(&mut self.nodes).into_iter();
@@ -258,10 +259,10 @@ impl<C: Call, A> Gather<C, A> {
 }
 
 impl<C: Call> Gather<C> {
-    /// [Accepts](Self::accept) a reply, and records it as it is.
+    /// [Accepts](Self::accept_reply) a reply, and records it as it is.
     pub(crate) fn record_reply(&mut self, cx: &mut Cx<'_>, reply: Reply) {
-        if let Some((from, response)) = self.accept(cx, reply) {
-            self.record(from, response);
+        if let Some((from, response)) = self.accept_reply(cx, reply) {
+            self.record_response(from, response);
         }
     }
 }

@@ -16,19 +16,21 @@ use crate::{
     message::{BucketId, ForwardRequest, Principal, RpcId},
     runtime::{
         context::{Cx, Origin, RequestUrgency},
-        operation::Operations,
+        operation_table::Operations,
     },
     serve::{
-        admin::{explain::ExplainOp, maintenance, status},
-        feed::{page::FeedOp, wait::WaitOp},
+        admin::{explain_key::ExplainOp, maintenance, status},
+        change_feed::{long_poll::WaitOp, page_coordinator::FeedOp},
         get,
         put::{
             self, Coordinator, CoordinatorRole,
-            forward::{ClientWrite, Coordinators, ForwardDedup, ForwardOp},
+            forward::{ClientWrite, CoordinatorCandidates, ForwardDedup, ForwardOp},
         },
-        range::{listing::ListingOp, query::QueryOp},
+        range_read::{key_listing::ListingOp, query::QueryOp},
         strong,
-        validate::{EventualWrite, ValidWrite, WriteSource, invalid, resolve_key, validate},
+        validate::{
+            EventualWrite, ValidWrite, WriteSource, invalid_argument_error, resolve_key, validate,
+        },
         write_batch,
     },
 };
@@ -93,7 +95,7 @@ fn size_and_error_suffix(request: &Request) -> (usize, &'static str) {
                 .min(VALUE_BYTES_MAX),
             "; nothing was applied",
         ),
-        Request::WriteBatch(page) => (page.bytes(), "; nothing was applied"),
+        Request::WriteBatch(batch) => (batch.bytes(), "; nothing was applied"),
         Request::Bucket(_) | Request::RingChange(_) | Request::Access(_) => {
             (0, "; nothing was changed")
         }
@@ -134,7 +136,7 @@ pub(crate) fn dispatch_request(
     request: Request,
 ) -> Result<(), ErrorBody> {
     let mut client_write = |request: WriteRequest, source| {
-        let deadline = cx.cluster.deadline(request.timeout_ms);
+        let deadline = cx.cluster.request_deadline(request.timeout_ms);
         let principal = principal.clone();
         begin_write(
             cx,
@@ -150,7 +152,7 @@ pub(crate) fn dispatch_request(
             cx,
             origin,
             &request,
-            cx.cluster.deadline(request.timeout_ms),
+            cx.cluster.request_deadline(request.timeout_ms),
         ),
         Request::Put(write) => client_write(write, WriteSource::Put),
         Request::Delete(write) => client_write(write, WriteSource::Delete),
@@ -160,9 +162,9 @@ pub(crate) fn dispatch_request(
             Ok(())
         }
         Request::Keys(request) => {
-            let handle = cx.out.new_handle();
+            let handle = cx.out.new_op_handle();
             let op =
-                in_generation_of_cursor(cx, &request.bucket, &request.cursor, |cx, bucket| {
+                start_in_cursor_generation(cx, &request.bucket, &request.cursor, |cx, bucket| {
                     ListingOp::start(
                         cx,
                         handle,
@@ -177,10 +179,10 @@ pub(crate) fn dispatch_request(
             Ok(())
         }
         Request::Query(request) => {
-            let handle = cx.out.new_handle();
-            let deadline = cx.cluster.deadline(request.timeout_ms);
+            let handle = cx.out.new_op_handle();
+            let deadline = cx.cluster.request_deadline(request.timeout_ms);
             let op =
-                in_generation_of_cursor(cx, &request.bucket, &request.cursor, |cx, bucket| {
+                start_in_cursor_generation(cx, &request.bucket, &request.cursor, |cx, bucket| {
                     QueryOp::start(
                         cx,
                         handle,
@@ -196,20 +198,20 @@ pub(crate) fn dispatch_request(
             Ok(())
         }
         Request::Wait(request) => {
-            let handle = cx.out.new_handle();
+            let handle = cx.out.new_op_handle();
             operations.register(handle, WaitOp::start(cx, handle, origin, *request)?);
             Ok(())
         }
         Request::Feed(request) => {
-            let handle = cx.out.new_handle();
+            let handle = cx.out.new_op_handle();
             operations.register(handle, FeedOp::start(cx, handle, origin, request)?);
             Ok(())
         }
         Request::Maintenance(request) => maintenance::begin(cx, origin, request),
         Request::Explain(explain) => {
             let (_, record_key) = resolve_key(cx, &explain.bucket, &explain.key, &explain.sort)?;
-            let handle = cx.out.new_handle();
-            let deadline = cx.cluster.deadline(explain.timeout_ms);
+            let handle = cx.out.new_op_handle();
+            let deadline = cx.cluster.request_deadline(explain.timeout_ms);
             let op = ExplainOp::start(cx, handle, origin, record_key, deadline);
             operations.register(handle, op);
             Ok(())
@@ -223,15 +225,15 @@ pub(crate) fn dispatch_request(
             cx.reply(origin, Response::Ring(reply));
             Ok(())
         }
-        Request::Bucket(_) | Request::RingChange(_) | Request::Access(_) => Err(invalid(
-            "configuration changes cannot be handled as data requests",
-        )),
+        Request::Bucket(_) | Request::RingChange(_) | Request::Access(_) => Err(
+            invalid_argument_error("configuration changes cannot be handled as data requests"),
+        ),
     }
 }
 
 /// Calls `start` on the bucket `name`, and then on its hidden generations until one accepts the cursor. So a
 /// listing or query continues in the generation in which it began, even after a bulk load's swap.
-fn in_generation_of_cursor<T>(
+fn start_in_cursor_generation<T>(
     cx: &mut Cx<'_>,
     name: &str,
     cursor: &Bytes,
@@ -263,7 +265,7 @@ pub(crate) fn ring_reply(cx: &Cx<'_>) -> RingReply {
 }
 
 /// Starts a write that a peer has forwarded to this node, as an owner or as a fallback.
-pub(crate) fn begin_forwarded(
+pub(crate) fn begin_forwarded_write(
     cx: &mut Cx<'_>,
     operations: &mut Operations,
     dedup: &mut ForwardDedup,
@@ -273,17 +275,17 @@ pub(crate) fn begin_forwarded(
     let ForwardRequest {
         id: rpc,
         principal,
-        time_left: budget,
+        time_left,
         bucket: bucket_id,
         write,
         is_fallback,
         gc_epoch,
         trace,
     } = request;
-    if !dedup.is_new(from, rpc, budget) {
+    if !dedup.is_first_delivery(from, rpc, time_left) {
         return;
     }
-    let deadline = cx.now.mono + budget.min(cx.limits.timeout_max);
+    let deadline = cx.now.mono + time_left.min(cx.limits.timeout_max);
     let origin = Origin::Peer { node: from, rpc };
     if let Ok(bucket) = cx.cluster.catalogue.find(&write.bucket) {
         if bucket.id != bucket_id {
@@ -313,7 +315,7 @@ pub(crate) fn begin_forwarded(
     if let Err(error) = begin_write(cx, operations, origin, write, source, deadline) {
         cx.reply(origin, Response::Error(error));
     }
-    cx.out.activity.leave();
+    cx.out.activity.clear_current_request();
 }
 
 /// Rejects a forwarded write whose bucket name resolves here to another id than `bucket_id`. An old write
@@ -344,16 +346,16 @@ fn begin_write(
     let write = match validate(cx, &original.principal, &mut original.request, source)? {
         ValidWrite::Eventual(write) => write,
         ValidWrite::Strong(write) => {
-            return strong::start::write(cx, operations, origin, write, original, deadline);
+            return strong::start_request::write(cx, operations, origin, write, original, deadline);
         }
     };
-    let handle = cx.out.new_handle();
+    let handle = cx.out.new_op_handle();
     let role = match (coordinator_role(cx, &write, source), origin) {
         (Some(CoordinatorRole::FallbackFor(_)), Origin::Peer { node, .. })
             if should_try_owners_first(cx, &write, node) =>
         {
-            let coordinators =
-                Coordinators::owners_then_this_node(cx, write.record_key).without(node);
+            let coordinators = CoordinatorCandidates::owners_then_this_node(cx, write.record_key)
+                .without_owner(node);
             let op = ForwardOp::new(cx, handle, origin, original, coordinators, deadline);
             operations.register(handle, op.start(cx)?);
             return Ok(());
@@ -366,7 +368,8 @@ fn begin_write(
             return Ok(());
         }
         (None, Origin::Client { .. } | Origin::Query { .. }) => {
-            let coordinators = Coordinators::for_eventual_key(cx, write.record_key, write.sloppy);
+            let coordinators =
+                CoordinatorCandidates::for_eventual_key(cx, write.record_key, write.sloppy);
             let op = ForwardOp::new(cx, handle, origin, original, coordinators, deadline);
             operations.register(handle, op.start(cx)?);
             return Ok(());
@@ -381,7 +384,7 @@ fn begin_write(
 /// reuses its version vector entry for a key, whereas a fallback adds new entries, which accumulate.
 fn should_try_owners_first(cx: &Cx<'_>, write: &EventualWrite, sender: NodeId) -> bool {
     let may_respond = |owner: &NodeId| *owner != sender && cx.cluster.reaches(*owner);
-    let owners = cx.cluster.serving_owners(&write.record_key);
+    let owners = cx.cluster.owners_serving_this_site(&write.record_key);
     // A node forwards to itself only after trying the owners. A resent write may already have timed out on
     // the same owners, and waiting again would exhaust its deadline.
     sender != cx.cluster.me && !write.timing.retry.is_resent() && owners.iter().any(may_respond)
@@ -395,7 +398,7 @@ fn coordinator_role(
 ) -> Option<CoordinatorRole> {
     let cluster = cx.cluster;
     let me = cx.cluster.me;
-    let owners = cluster.serving_owners(&write.record_key);
+    let owners = cluster.owners_serving_this_site(&write.record_key);
     let fallbacks = || {
         let fallbacks = write
             .sloppy

@@ -11,7 +11,7 @@ use quorate_wire::{ErrorBody, GetRequest};
 use crate::{
     cluster::{
         buckets::{Bucket, check_quorum},
-        owners::SiteScope,
+        key_owners::QuorumSiteScope,
     },
     model::{
         quorum::{Nodes, Threshold},
@@ -21,7 +21,7 @@ use crate::{
     serve::{
         get::quorum_read::{ReadOp, ReadRequester, ReadRules},
         strong,
-        validate::{quorum_options_error, resolve_key, session_vector},
+        validate::{resolve_key, session_vector, strong_quorum_option_error},
     },
     storage::RecordKey,
 };
@@ -34,19 +34,19 @@ pub(crate) fn read_rules(
     pr: Option<u8>,
 ) -> Result<ReadRules, ErrorBody> {
     let info = &bucket.info;
-    let threshold = if bucket.rules().uses_consensus() {
+    let threshold = if bucket.mode_rules().uses_consensus() {
         if r.is_some() || pr.is_some() {
-            return Err(quorum_options_error(bucket));
+            return Err(strong_quorum_option_error(bucket));
         }
         Threshold::Majority
     } else {
         check_quorum("r", r.unwrap_or(info.r), 1, info.n)?;
         check_quorum("pr", pr.unwrap_or(info.pr), 0, info.n)?;
-        Threshold::read(info, r, pr)
+        Threshold::for_read(info, r, pr)
     };
     Ok(ReadRules {
         threshold,
-        scope: SiteScope::local(cx.cluster.me),
+        scope: QuorumSiteScope::local(cx.cluster.me),
         sloppy: info.sloppy,
         must_prove_absence: true,
         all_conflicts: false,
@@ -62,18 +62,21 @@ pub(crate) fn validate_and_start(
 ) -> Result<(), ErrorBody> {
     let (bucket, record_key) = resolve_key(cx, &get.bucket, &get.key, &get.sort)?;
     let mut rules = read_rules(cx, &bucket, get.r, get.pr)?;
-    if get.sites.is_some() && !bucket.rules().has_tunable_quorums() {
-        return Err(quorum_options_error(&bucket));
+    if get.sites.is_some() && !bucket.mode_rules().has_tunable_quorums() {
+        return Err(strong_quorum_option_error(&bucket));
     }
     // Allowed only in direct gets: the server throttles those, but not the reads of a long poll.
     rules.all_conflicts = get.all_conflicts && matches!(origin, Origin::Client { .. });
-    let rules = rules.in_sites(SiteScope::count(&bucket.info, get.sites)?, &bucket.info);
-    let seen = if bucket.rules().uses_consensus() {
+    let rules = rules.with_site_count(
+        QuorumSiteScope::validate_site_count(&bucket.info, get.sites)?,
+        &bucket.info,
+    );
+    let seen = if bucket.mode_rules().uses_consensus() {
         VersionVector::new()
     } else {
         session_vector(cx, &record_key, get)?
     };
-    start_with_notifiers(cx, origin, record_key, rules, seen, Nodes::new(), deadline)
+    start_after_change_notice(cx, origin, record_key, rules, seen, Nodes::new(), deadline)
 }
 
 /// Starts a strict majority read for a feed. The result is at least as new as the copies on `notifiers`.
@@ -86,12 +89,12 @@ pub(crate) fn start_for_feed(
 ) -> Result<(), ErrorBody> {
     let rules = ReadRules {
         threshold: Threshold::Majority,
-        scope: SiteScope::local(cx.cluster.me),
+        scope: QuorumSiteScope::local(cx.cluster.me),
         sloppy: false,
         must_prove_absence: true,
         all_conflicts: false,
     };
-    start_with_notifiers(
+    start_after_change_notice(
         cx,
         origin,
         record_key,
@@ -110,7 +113,7 @@ pub(crate) fn start(
     rules: ReadRules,
     deadline: Instant,
 ) -> Result<(), ErrorBody> {
-    start_with_notifiers(
+    start_after_change_notice(
         cx,
         origin,
         record_key,
@@ -121,7 +124,7 @@ pub(crate) fn start(
     )
 }
 
-fn start_with_notifiers(
+fn start_after_change_notice(
     cx: &mut Cx<'_>,
     origin: Origin,
     record_key: RecordKey,
@@ -130,10 +133,10 @@ fn start_with_notifiers(
     notifiers: Nodes,
     deadline: Instant,
 ) -> Result<(), ErrorBody> {
-    if let Some(bucket) = cx.cluster.catalogue.consensus_bucket(record_key.bucket) {
-        return strong::start::read(cx, origin, bucket, record_key, notifiers, deadline);
+    if let Some(bucket) = cx.cluster.catalogue.find_strong_bucket(record_key.bucket) {
+        return strong::start_request::read(cx, origin, bucket, record_key, notifiers, deadline);
     }
-    let handle = cx.out.new_handle();
+    let handle = cx.out.new_op_handle();
     let reader = ReadRequester::Client {
         origin,
         seen,

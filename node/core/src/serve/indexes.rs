@@ -23,20 +23,20 @@ use quorate_wire::{IndexBuild, IndexInfo, JobProgress};
 
 use crate::{
     cluster::Cluster,
-    effect::event::Event,
+    effect::observability_event::Event,
     model::key::{prefix_upper_bound, successor},
     replica::{Caller, Job, LocalRecord, RecordWrite},
     runtime::{
+        background_throttle::BackgroundJob,
         context::Cx,
-        derived_tables::{BACKOFF, DerivedTable, MaintenanceStep, Trigger},
-        governor::BackgroundJob,
-        progress_meter::{ProgressMeter, millionths_below},
+        derived_tables::{BACKOFF, DerivedTable, MaintenanceStep, MaintenanceTrigger},
+        progress_meter::{ProgressMeter, token_to_millionths},
     },
     storage::{
         BucketId, RecordKey, ScanBounds, Table, Write,
-        gap::RecordLoss,
-        index::{self, BuildCursor},
+        lost_range::RecordLoss,
         scan::token_of,
+        secondary_index::{self, BuildCursor},
     },
 };
 
@@ -51,11 +51,11 @@ struct BuildJob {
 }
 
 impl BuildJob {
-    fn cursor_at(&self, next: &Bytes) -> BuildCursor {
+    fn build_cursor_at(&self, next: &Bytes) -> BuildCursor {
         BuildCursor {
             indexes: self.indexes.iter().map(|index| index.id).collect(),
             next_key: next.clone(),
-            bytes: self.meter.bytes(),
+            bytes: self.meter.bytes_done(),
         }
     }
 }
@@ -86,12 +86,12 @@ pub(crate) struct Indexes {
 
 impl DerivedTable for Indexes {
     fn configure(&mut self, cx: &Cx<'_>) {
-        let before = self.ids();
+        let before = self.defined_index_ids();
         let buckets = cx.cluster.locally_indexed_buckets().into_iter();
         self.defined = buckets
             .map(|(id, bucket)| (id, bucket.indexes.as_slice().into()))
             .collect();
-        let ids = self.ids();
+        let ids = self.defined_index_ids();
         self.must_sweep |= !before.is_subset(&ids);
         self.built.retain(|id| ids.contains(id));
         if let Some(cursor) = &mut self.cursor {
@@ -119,10 +119,14 @@ impl DerivedTable for Indexes {
             .new
             .index_entries(write.key, indexes, write.possible_prior_states().last());
         // Keep the old entries of a suspect record: they may belong to versions lost to corruption.
-        if !write.new.is_suspect() {
-            batch.extend(old.difference(&new).cloned().map(index::delete));
+        if !write.new.may_lack_writes() {
+            batch.extend(
+                old.difference(&new)
+                    .cloned()
+                    .map(secondary_index::delete_entry),
+            );
         }
-        batch.extend(new.into_iter().map(index::put));
+        batch.extend(new.into_iter().map(secondary_index::put_entry));
     }
 
     fn invalidate(&mut self, _cx: &Cx<'_>, _loss: RecordLoss) {
@@ -135,34 +139,36 @@ impl DerivedTable for Indexes {
     fn invalidate_on_disk(&self, loss: RecordLoss) -> Option<Write> {
         Some(match loss {
             // Opening the gap cleared `built`, so every index listed now was rebuilt after the loss.
-            RecordLoss::Gap(_) => index::store_built_indexes(&self.built, self.cursor.as_ref()),
-            RecordLoss::Quarantine => index::store_built_indexes(&BTreeSet::new(), None),
+            RecordLoss::Gap(_) => {
+                secondary_index::store_built_indexes(&self.built, self.cursor.as_ref())
+            }
+            RecordLoss::Quarantine => secondary_index::store_built_indexes(&BTreeSet::new(), None),
         })
     }
 
     fn maintain(
         &mut self,
         cx: &mut Cx<'_>,
-        trigger: Trigger<'_>,
+        trigger: MaintenanceTrigger<'_>,
         busy: Duration,
     ) -> MaintenanceStep {
         match trigger {
-            Trigger::Due => self.next_step(cx),
-            Trigger::Scanned {
+            MaintenanceTrigger::Due => self.next_step(cx),
+            MaintenanceTrigger::Scanned {
                 page: Ok(page),
                 more,
             } => self.on_page_scanned(cx, page, more),
             // Retry later, since the store replaces a corrupt file automatically.
-            Trigger::Scanned { page: Err(_), .. } => MaintenanceStep::Wait(BACKOFF),
-            Trigger::Written => {
+            MaintenanceTrigger::Scanned { page: Err(_), .. } => MaintenanceStep::Wait(BACKOFF),
+            MaintenanceTrigger::Written => {
                 if let Some(IndexTask::Scan(build, next)) = &self.step {
-                    self.cursor = Some(build.cursor_at(next));
+                    self.cursor = Some(build.build_cursor_at(next));
                 }
                 self.finish_build(cx);
                 MaintenanceStep::Wait(cx.governor.pause_after_step(BackgroundJob::Index, busy))
             }
             // The disk is full. Later, restart the sweep or resume the build from its stored cursor.
-            Trigger::Rejected => {
+            MaintenanceTrigger::Rejected => {
                 self.must_sweep |= matches!(self.step.take(), Some(IndexTask::Sweep(_)) | None);
                 MaintenanceStep::Wait(BACKOFF)
             }
@@ -175,8 +181,10 @@ impl Indexes {
     pub(crate) fn new(stored: Option<&Bytes>) -> Self {
         Self {
             defined: BTreeMap::new(),
-            built: stored.map_or_else(BTreeSet::new, |value| index::parse_built_indexes(value)),
-            cursor: stored.and_then(|value| index::parse_build_cursor(value)),
+            built: stored.map_or_else(BTreeSet::new, |value| {
+                secondary_index::parse_built_indexes(value)
+            }),
+            cursor: stored.and_then(|value| secondary_index::parse_build_cursor(value)),
             must_sweep: stored.is_some(),
             step: None,
         }
@@ -212,7 +220,7 @@ impl Indexes {
         building
     }
 
-    fn ids(&self) -> BTreeSet<u64> {
+    fn defined_index_ids(&self) -> BTreeSet<u64> {
         let indexes = self.defined.values().flat_map(|indexes| indexes.iter());
         indexes.map(|index| index.id).collect()
     }
@@ -245,7 +253,7 @@ impl Indexes {
         let (from, bytes) = cursor.map_or((Bytes::new(), 0), |cursor| {
             (cursor.next_key.clone(), cursor.bytes)
         });
-        let meter = ProgressMeter::new(cx.now.mono, bytes, millionths_below(token_of(&from)));
+        let meter = ProgressMeter::new(cx.now.mono, bytes, token_to_millionths(token_of(&from)));
         let is_next = |index: &&IndexInfo| match cursor {
             Some(cursor) => cursor.indexes.contains(&index.id),
             None => !self.is_built(index.id),
@@ -260,9 +268,9 @@ impl Indexes {
         });
         // A build would miss the records in a gap (a range lost to corruption), so prefer other buckets.
         let builds = builds.filter(|build| !build.indexes.is_empty());
-        let step = match builds.min_by_key(|build| has_gap(cx, build.bucket)) {
+        let step = match builds.min_by_key(|build| bucket_has_lost_range(cx, build.bucket)) {
             _ if self.must_sweep => IndexTask::Sweep(Bytes::new()),
-            Some(build) if is_blocked || has_gap(cx, build.bucket) => {
+            Some(build) if is_blocked || bucket_has_lost_range(cx, build.bucket) => {
                 return MaintenanceStep::Wait(BACKOFF);
             }
             Some(build) => IndexTask::Scan(build, from),
@@ -270,7 +278,10 @@ impl Indexes {
         };
         self.step = Some(step);
         self.must_sweep = false;
-        MaintenanceStep::Write(vec![index::store_built_indexes(&self.built, cursor)])
+        MaintenanceStep::Write(vec![secondary_index::store_built_indexes(
+            &self.built,
+            cursor,
+        )])
     }
 
     /// Marks a build's indexes as ready for queries, if the batch just stored was its last.
@@ -282,7 +293,7 @@ impl Indexes {
             return;
         };
         assert!(
-            !has_gap(cx, build.bucket),
+            !bucket_has_lost_range(cx, build.bucket),
             "a gap ends the build of an index"
         );
         self.cursor = None;
@@ -310,9 +321,9 @@ impl Indexes {
                 }
                 (mut writes, step) => {
                     if let IndexTask::Scan(build, next) = &step {
-                        writes.push(index::store_built_indexes(
+                        writes.push(secondary_index::store_built_indexes(
                             &self.built,
-                            Some(&build.cursor_at(next)),
+                            Some(&build.build_cursor_at(next)),
                         ));
                     }
                     (writes, Some(step))
@@ -351,23 +362,25 @@ impl Indexes {
             };
             let state = LocalRecord::decode(&key, value);
             let is_shared = cx.cluster.is_owned_here(&key) && cx.cluster.owners(&key).len() > 1;
-            if state.is_suspect() && is_shared {
+            if state.may_lack_writes() && is_shared {
                 // The index would lack the entries of versions lost to corruption. Wait for their recovery.
-                cx.submit_for(Caller::Nobody, &key, Job::ReadDurable);
+                cx.submit_job_for(Caller::Nobody, &key, Job::ReadDurable);
                 return (writes, IndexTask::Scan(build, store_key.clone()));
             }
-            build
-                .meter
-                .advance(cx.now.mono, value.len() as u64, millionths_below(key.token));
+            build.meter.advance(
+                cx.now.mono,
+                value.len() as u64,
+                token_to_millionths(key.token),
+            );
             let entries = state.index_entries(&key, &build.indexes, None);
             bytes += entries.iter().map(Bytes::len).sum::<usize>();
-            writes.extend(entries.into_iter().map(index::put));
+            writes.extend(entries.into_iter().map(secondary_index::put_entry));
         }
         if let Some((last, _)) = page.last().filter(|_| more) {
             return (writes, IndexTask::Scan(build, successor(last)));
         }
         let new = build.indexes.iter().map(|index| index.id);
-        writes.push(index::store_built_indexes(
+        writes.push(secondary_index::store_built_indexes(
             &self.built.iter().copied().chain(new).collect(),
             None,
         ));
@@ -375,7 +388,7 @@ impl Indexes {
     }
 }
 
-fn has_gap(cx: &Cx<'_>, bucket: BucketId) -> bool {
+fn bucket_has_lost_range(cx: &Cx<'_>, bucket: BucketId) -> bool {
     cx.cluster.gaps.iter().any(|gap| gap.affects_bucket(bucket))
 }
 
@@ -383,7 +396,7 @@ fn page_bounds(cx: &Cx<'_>, from: Bytes) -> ScanBounds {
     ScanBounds::new(
         from,
         Bytes::new(),
-        2 * cx.limits.keys_per_slice(),
+        2 * cx.limits.keys_per_job_group(),
         PAGE_BYTES,
     )
 }
@@ -393,10 +406,11 @@ fn sweep_dropped_entries(
     live: &BTreeSet<u64>,
     page: &[(Bytes, Bytes)],
 ) -> (Vec<Write>, Option<IndexTask>) {
-    let live_id = |entry: &Bytes| index::index_of(entry).filter(|id| live.contains(id));
+    let live_id =
+        |entry: &Bytes| secondary_index::index_id_of_entry(entry).filter(|id| live.contains(id));
     let dropped = page.iter().filter(|(entry, _)| live_id(entry).is_none());
     let writes = dropped
-        .map(|(entry, _)| index::delete(entry.clone()))
+        .map(|(entry, _)| secondary_index::delete_entry(entry.clone()))
         .collect();
     let next = page.last().map(|(last, _)| match live_id(last) {
         Some(id) => prefix_upper_bound(&id.to_be_bytes()),

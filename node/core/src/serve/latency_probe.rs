@@ -3,7 +3,7 @@
 use quorate_ring::NodeId;
 
 use crate::{
-    message::{TrafficClass, call::Call as _, fetch::Fetch},
+    message::{TrafficClass, fetch_record::Fetch, rpc::Call as _},
     model::quorum::{Nodes, Quorum},
     runtime::context::Cx,
     storage::RecordKey,
@@ -17,7 +17,7 @@ pub(super) fn probe_slow_replica(cx: &mut Cx<'_>, record_key: &RecordKey, quorum
     let Some(node) = cx.latencies.due_for_probe(&up, now) else {
         return;
     };
-    let rpc = cx.out.new_detached_handle().first_rpc_id();
+    let rpc = cx.out.new_background_op_handle().first_rpc_id();
     cx.latencies.record_probe(node, rpc, now);
     let fetch = Fetch {
         key: record_key.clone(),

@@ -9,27 +9,23 @@ use quorate_wire::Limit;
 
 use crate::{
     effect::{
-        event::Event,
-        notice::{MissingBase, Notice},
+        internal_message::{MissingDeltaBase, OperationNotice},
+        observability_event::Event,
     },
-    message::{Message, RpcId, TrafficClass, WriteAck, fetch::Fetch},
+    message::{Message, RpcId, TrafficClass, WriteAck, fetch_record::Fetch},
     model::gc_epoch::GcEpoch,
     replica::{Caller, FetchOptions, Job, JobResult, LocalRecord, Merge, OpHandle, Rejection},
-    runtime::{context::Cx, operation::Operations, read_repair::RepairRecord},
+    runtime::{context::Cx, operation_table::Operations, read_repair::RepairRecord},
     storage::{RecordKey, format},
 };
 
 /// Starts to read this node's record of a key for a coordinator on another node.
 pub(crate) fn on_fetch(cx: &mut Cx<'_>, from: NodeId, id: RpcId, request: &Fetch) {
-    let omissions = FetchOptions {
+    let options = FetchOptions {
         digest_threshold: request.digest_threshold,
         cached_hash: request.cached_hash,
     };
-    cx.submit_for(
-        Caller::PeerRead(from, id, omissions),
-        &request.key,
-        Job::Read,
-    );
+    cx.submit_job_for(Caller::PeerRead(from, id, options), &request.key, Job::Read);
 }
 
 /// Merges a record or a delta that another node has sent.
@@ -41,10 +37,12 @@ pub(crate) fn merge_from_peer(
     record: Bytes,
     gc_epoch: GcEpoch,
 ) {
-    match format::decode_with_base(key, &record) {
+    match format::decode_record_or_delta(key, &record) {
         Ok((decoded, base)) => {
-            let job = Job::Merge(Merge::of(decoded, record, gc_epoch).with_delta_base(base));
-            cx.submit_for(Caller::Peer(from, id), key, job);
+            let job = Job::Merge(
+                Merge::from_peer_record(decoded, record, gc_epoch).with_delta_base(base),
+            );
+            cx.submit_job_for(Caller::Peer(from, id), key, job);
         }
         Err(_) => {
             cx.out.event(Event::CorruptMessage { from });
@@ -59,7 +57,7 @@ pub(crate) fn merge_from_peer(
 }
 
 /// Tells a peer whether the local replica has stored or rejected the record that the peer sent.
-pub(crate) fn send_write_verdict(
+pub(crate) fn send_write_ack(
     cx: &mut Cx<'_>,
     node: NodeId,
     id: RpcId,
@@ -69,19 +67,19 @@ pub(crate) fn send_write_verdict(
     let message = match done {
         // The cluster has not accepted this node's data directory yet, so its copies must not count
         // towards a quorum. A rejection makes the coordinator retry.
-        JobResult::Stored { .. } if !cx.may_acknowledge() => {
-            verdict_message(id, WriteAck::Overloaded(Limit::Unregistered))
+        JobResult::Stored { .. } if !cx.counts_toward_quorums() => {
+            write_ack_message(id, WriteAck::Overloaded(Limit::Unregistered))
         }
-        JobResult::Stored { durable: true } => verdict_message(id, WriteAck::Durable),
-        JobResult::Stored { durable: false } => verdict_message(id, WriteAck::Stored),
+        JobResult::Stored { durable: true } => write_ack_message(id, WriteAck::Durable),
+        JobResult::Stored { durable: false } => write_ack_message(id, WriteAck::Stored),
         JobResult::Rejected(Rejection::Limit(limit)) => {
             cx.out.event(Event::Rejected { limit });
-            verdict_message(id, WriteAck::Overloaded(limit))
+            write_ack_message(id, WriteAck::Overloaded(limit))
         }
         // The record was read before the latest tombstone GC. The sender must read it again.
         JobResult::Rejected(Rejection::StaleGcEpoch) => {
             cx.send_gc_epoch(node, record_key.token);
-            verdict_message(id, WriteAck::Overloaded(Limit::GcEpoch))
+            write_ack_message(id, WriteAck::Overloaded(Limit::GcEpoch))
         }
         JobResult::Rejected(Rejection::BaseMissing) => Message::BaseMissing {
             id,
@@ -94,7 +92,7 @@ pub(crate) fn send_write_verdict(
                     from: node,
                 });
             }
-            verdict_message(id, WriteAck::Failed(rejection.name()))
+            write_ack_message(id, WriteAck::Failed(rejection.wire_name()))
         }
         JobResult::Read(_)
         | JobResult::Coordinated { .. }
@@ -106,8 +104,8 @@ pub(crate) fn send_write_verdict(
 
 /// Starts to read this node's latest record, for a replica that lacks the base of a delta. It must be the
 /// latest, because on a busy key the following deltas build on it.
-pub(crate) fn on_missing_base(cx: &mut Cx<'_>, from: NodeId, id: RpcId, key: &RecordKey) {
-    cx.submit_for(Caller::LaggingPeer(from, id), key, Job::ReadLatest);
+pub(crate) fn on_missing_delta_base(cx: &mut Cx<'_>, from: NodeId, id: RpcId, key: &RecordKey) {
+    cx.submit_job_for(Caller::LaggingPeer(from, id), key, Job::ReadLatest);
 }
 
 /// Sends the whole record to a replica that lacks the base of a delta. `done` is the read of that record.
@@ -120,7 +118,7 @@ pub(crate) fn send_whole_record(
     done: &JobResult,
 ) {
     // A record in a directory that is not accepted, or on a former owner, may hold a deleted value.
-    let is_current = cx.may_acknowledge() && cx.cluster.is_owned_here(record_key);
+    let is_current = cx.counts_toward_quorums() && cx.cluster.is_owned_here(record_key);
     let latest = if let JobResult::Read(LocalRecord::Present(stored)) = done
         && is_current
     {
@@ -128,14 +126,14 @@ pub(crate) fn send_whole_record(
     } else {
         None
     };
-    let missing = MissingBase {
+    let missing = MissingDeltaBase {
         replica: node,
         id,
         latest,
     };
-    let sender = OpHandle::of(id);
+    let sender = OpHandle::from_rpc_id(id);
     if operations.contains(sender) {
-        operations.deliver_notice(cx, sender, Notice::MissingBase(missing));
+        operations.deliver_local_result(cx, sender, OperationNotice::MissingBase(missing));
     } else {
         repair_lagging(cx, record_key, &missing);
     }
@@ -143,7 +141,7 @@ pub(crate) fn send_whole_record(
 
 /// Sends the whole record as a read repair, because no write waits for this replica any more. The write has
 /// usually reached its quorum without it, but the replica must not stay behind.
-pub(crate) fn repair_lagging(cx: &mut Cx<'_>, record_key: &RecordKey, missing: &MissingBase) {
+pub(crate) fn repair_lagging(cx: &mut Cx<'_>, record_key: &RecordKey, missing: &MissingDeltaBase) {
     let node = missing.replica;
     if let Some(latest) = &missing.latest
         && cx.cluster.is_owned_by(node, record_key)
@@ -165,19 +163,19 @@ pub(crate) fn respond_to_fetch(
     cx: &mut Cx<'_>,
     node: NodeId,
     id: RpcId,
-    omissions: FetchOptions,
+    options: FetchOptions,
     record_key: &RecordKey,
     done: JobResult,
 ) {
     let message = match done {
         JobResult::Read(state) => {
-            let accepted = cx.counts_as_accepted(record_key, &state);
+            let accepted = cx.counts_as_paxos_accepted(record_key, &state);
             cx.replica
-                .build_read_reply(id, record_key, &state, omissions, accepted)
+                .build_read_reply(id, record_key, &state, options, accepted)
         }
         JobResult::Rejected(Rejection::Limit(limit)) => {
             cx.out.event(Event::Rejected { limit });
-            verdict_message(id, WriteAck::Overloaded(limit))
+            write_ack_message(id, WriteAck::Overloaded(limit))
         }
         JobResult::Rejected(_)
         | JobResult::Stored { .. }
@@ -202,7 +200,7 @@ pub(crate) fn resend_after_stale_epoch(
     }
 }
 
-fn verdict_message(id: RpcId, verdict: WriteAck) -> Message {
+fn write_ack_message(id: RpcId, verdict: WriteAck) -> Message {
     Message::Replicated { id, verdict }
 }
 

@@ -3,9 +3,9 @@
 //! The coordinator is normally a replica of the key; other nodes `forward` the request to one. A write
 //! passes through three phases:
 //!
-//! 1. **Preparing** (`prepare`). A conditional or retried write first reads the key from a quorum. An
+//! 1. **Preparing** (`pre_read_phase`). A conditional or retried write first reads the key from a quorum. An
 //!    ordinary put skips this phase.
-//! 2. **Applying** (`apply`). The local replica creates the new version, which supersedes the versions in
+//! 2. **Applying** (`apply_locally`). The local replica creates the new version, which supersedes the versions in
 //!    the client's context, and starts to write it to disk.
 //! 3. **Replicating** (`replicate`). Meanwhile, the coordinator sends the record to the other replicas, or to
 //!    fallback nodes in place of those that are down. It responds once W nodes have stored the record.
@@ -13,39 +13,39 @@
 //! Writes are not rolled back. A write that fails before its version exists is reported as *not applied*.
 //! Afterwards, missing the deadline is reported as an *unknown* outcome.
 
-mod apply;
-mod coordinator;
+mod apply_locally;
+mod build_write_job;
+mod coordinator_state;
 mod errors;
 pub(crate) mod forward;
-mod intent;
 mod pre_read;
-mod prepare;
+mod pre_read_phase;
 mod replicate;
 mod response;
-pub(crate) mod timing;
+pub(crate) mod timestamp_and_expiry;
 
 use bytes::Bytes;
 use quorate_ring::NodeId;
 use quorate_wire::{ErrorBody, Response};
 
 use self::{
-    apply::LocalWrite,
-    coordinator::{NextStep, ReadResult},
+    apply_locally::LocalWrite,
+    coordinator_state::{NextStep, PreReadResult},
     forward::ForwardOp,
-    prepare::Preparation,
+    pre_read_phase::Preparation,
     replicate::{Replication, Routes},
     response::AppliedWrite,
 };
 pub(crate) use self::{
-    coordinator::{Coordinator, CoordinatorRole},
+    coordinator_state::{Coordinator, CoordinatorRole},
     pre_read::READ_AGE_MAX,
 };
 use crate::{
-    effect::{event::Event, notice::Notice},
+    effect::{internal_message::OperationNotice, observability_event::Event},
     replica::{Job, JobResult, LocalRecord, Rejection},
     runtime::{
         context::{Cx, Origin},
-        operation::{Flow, GcSlots, Input, OpTags, Operation, Operations},
+        operation_table::{Flow, GcEpochSlots, Input, Operation, OperationFlags, Operations},
     },
 };
 
@@ -77,15 +77,15 @@ pub(crate) fn start(cx: &mut Cx<'_>, mut coordinator: Coordinator) -> Result<Wri
 fn prepare(cx: &mut Cx<'_>, coordinator: &mut Coordinator) -> Result<WritePhase, ErrorBody> {
     Ok(match Preparation::start_read(cx, coordinator)? {
         Some(reading) => WritePhase::Preparing(reading),
-        None => apply(cx, coordinator, ReadResult::NONE),
+        None => apply(cx, coordinator, PreReadResult::NO_PRE_READ),
     })
 }
 
 /// Phase 2: asks the local replica to create the new version. The result arrives in `on_applied`.
-fn apply(cx: &mut Cx<'_>, coordinator: &Coordinator, read: ReadResult) -> WritePhase {
+fn apply(cx: &mut Cx<'_>, coordinator: &Coordinator, read: PreReadResult) -> WritePhase {
     match LocalWrite::start(cx, coordinator, read) {
         Some(local) => WritePhase::Applying(local),
-        None => WritePhase::Preparing(Preparation::await_lease(cx)),
+        None => WritePhase::Preparing(Preparation::await_timestamp_lease(cx)),
     }
 }
 
@@ -118,51 +118,58 @@ impl WriteOp {
             cx.reply(self.coordinator.origin, Response::Written(reply));
             return Flow::Finished;
         }
-        self.wait()
+        self.wait_for_next_timeout()
     }
 
     /// Passes the result of a read or of a local job to the current phase.
-    fn on_notice(&mut self, cx: &mut Cx<'_>, notice: Notice) -> Flow {
+    fn on_local_result(&mut self, cx: &mut Cx<'_>, notice: OperationNotice) -> Flow {
         let coordinator = &mut self.coordinator;
         match (&mut self.phase, notice) {
-            (WritePhase::Preparing(preparation), Notice::Read(outcome)) => {
+            (WritePhase::Preparing(preparation), OperationNotice::Read(outcome)) => {
                 let next = preparation.on_read(cx, coordinator, outcome);
-                return self.proceed(cx, next);
+                return self.run_next_step(cx, next);
             }
-            (WritePhase::Applying(_), Notice::JobDone(done)) => return self.on_applied(cx, done),
-            (WritePhase::Replicating(replication, applied), Notice::JobDone(done)) => match done {
-                JobResult::Stored { .. } if coordinator.has_obsolete_hint() => {}
-                JobResult::Stored { durable } => {
-                    replication.record_ack(cx.cluster.me, durable);
-                    return self.reply_if_quorum_met(cx);
+            (WritePhase::Applying(_), OperationNotice::JobDone(done)) => {
+                return self.on_applied(cx, done);
+            }
+            (WritePhase::Replicating(replication, applied), OperationNotice::JobDone(done)) => {
+                match done {
+                    JobResult::Stored { .. } if coordinator.has_obsolete_hint() => {}
+                    JobResult::Stored { durable } => {
+                        replication.record_ack(cx.cluster.me, durable);
+                        return self.reply_if_quorum_met(cx);
+                    }
+                    // The local disk has rejected the record, but W other nodes may still store it.
+                    JobResult::Rejected(Rejection::Limit(limit)) => {
+                        cx.out.event(Event::Rejected { limit });
+                    }
+                    JobResult::Read(LocalRecord::Present(latest))
+                        if applied.is_included_in_record(&latest) =>
+                    {
+                        replication.resend_newer_record(cx, &latest.bytes);
+                    }
+                    JobResult::Coordinated { .. } => {
+                        unreachable!("a write creates at most one version")
+                    }
+                    JobResult::Read(_)
+                    | JobResult::Rejected(_)
+                    | JobResult::GcStarted(_)
+                    | JobResult::Strong(_) => {}
                 }
-                // The local disk has rejected the record, but W other nodes may still store it.
-                JobResult::Rejected(Rejection::Limit(limit)) => {
-                    cx.out.event(Event::Rejected { limit });
-                }
-                JobResult::Read(LocalRecord::Present(latest))
-                    if applied.is_included_in(&latest) =>
-                {
-                    replication.resend_newer_record(cx, &latest.bytes);
-                }
-                JobResult::Coordinated { .. } => {
-                    unreachable!("a write creates at most one version")
-                }
-                JobResult::Read(_)
-                | JobResult::Rejected(_)
-                | JobResult::GcStarted(_)
-                | JobResult::Strong(_) => {}
-            },
-            (WritePhase::Replicating(replication, applied), Notice::MissingBase(missing)) => {
+            }
+            (
+                WritePhase::Replicating(replication, applied),
+                OperationNotice::MissingBase(missing),
+            ) => {
                 let newer = missing
                     .latest
                     .as_ref()
-                    .filter(|latest| applied.is_included_in(latest));
-                replication.on_missing_base(cx, &missing, newer.map(|newer| &newer.bytes));
+                    .filter(|latest| applied.is_included_in_record(latest));
+                replication.on_missing_delta_base(cx, &missing, newer.map(|newer| &newer.bytes));
             }
             _ => {}
         }
-        self.wait()
+        self.wait_for_next_timeout()
     }
 
     /// Starts replication if the local replica has created the version.
@@ -179,14 +186,14 @@ impl WriteOp {
                 AppliedWrite::new(cx, &self.coordinator.write, stored, dot, rule, changes);
             self.phase = replicate(cx, &self.coordinator, applied, delta.as_ref());
         } else if let JobResult::Rejected(rejection) = done {
-            let next = apply::on_rejected(cx, &mut self.coordinator, &rejection);
-            return self.proceed(cx, next);
+            let next = apply_locally::on_rejected(cx, &mut self.coordinator, &rejection);
+            return self.run_next_step(cx, next);
         }
-        self.wait()
+        self.wait_for_next_timeout()
     }
 
     /// Executes the next step that the `Preparing` or `Applying` phase has returned.
-    fn proceed(&mut self, cx: &mut Cx<'_>, next: NextStep) -> Flow {
+    fn run_next_step(&mut self, cx: &mut Cx<'_>, next: NextStep) -> Flow {
         let has_version = matches!(self.phase, WritePhase::Replicating(..));
         assert!(!has_version, "a replicated write never starts again");
         let coordinator = &mut self.coordinator;
@@ -196,17 +203,17 @@ impl WriteOp {
                 coordinator.needs_read = true;
                 match prepare(cx, coordinator) {
                     Ok(phase) => self.phase = phase,
-                    Err(error) => return cx.fail(coordinator.origin, error),
+                    Err(error) => return cx.fail_with(coordinator.origin, error),
                 }
             }
             NextStep::Apply(read) => self.phase = apply(cx, coordinator, read),
             NextStep::Forward(request, to) => {
                 let (origin, deadline) = (coordinator.origin, coordinator.deadline);
-                return ForwardOp::forward_instead(cx, origin, *request, to, deadline);
+                return ForwardOp::finish_and_forward(cx, origin, *request, to, deadline);
             }
-            NextStep::Fail(error) => return cx.fail(coordinator.origin, error),
+            NextStep::Fail(error) => return cx.fail_with(coordinator.origin, error),
         }
-        self.wait()
+        self.wait_for_next_timeout()
     }
 
     fn on_timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
@@ -225,13 +232,15 @@ impl WriteOp {
                 return self.reply_if_quorum_met(cx);
             }
         };
-        self.proceed(cx, next)
+        self.run_next_step(cx, next)
     }
 
     fn fail_at_deadline(&self, cx: &mut Cx<'_>) -> Flow {
         let coordinator = &self.coordinator;
         let error = match &self.phase {
-            WritePhase::Preparing(Preparation::Reading { .. }) => errors::read_timeout(coordinator),
+            WritePhase::Preparing(Preparation::Reading { .. }) => {
+                errors::pre_read_timeout_error(coordinator)
+            }
             WritePhase::Replicating(replication, applied) => {
                 applied.record_unknown_outcome(cx);
                 errors::unknown_outcome(cx, coordinator, Some(replication))
@@ -240,31 +249,31 @@ impl WriteOp {
                 errors::unknown_outcome(cx, coordinator, None)
             }
             WritePhase::Preparing(_) | WritePhase::Applying(_) => {
-                errors::local_timeout(coordinator)
+                errors::local_disk_timeout_error(coordinator)
             }
         };
-        cx.fail(coordinator.origin, error)
+        cx.fail_with(coordinator.origin, error)
     }
 
     /// Tries to cancel the write. Returns true if no version was created, and none will be.
     fn try_cancel(&self, cx: &mut Cx<'_>) -> bool {
         match self.phase {
             WritePhase::Preparing(_) => true,
-            WritePhase::Applying(_) => apply::try_cancel(cx, &self.coordinator),
+            WritePhase::Applying(_) => apply_locally::try_cancel(cx, &self.coordinator),
             WritePhase::Replicating(..) => false,
         }
     }
 
     /// Continues the write with the key's replicas in a new cluster configuration.
     fn on_config_changed(&mut self, cx: &mut Cx<'_>) -> Flow {
-        if let Err(error) = self.coordinator.check_guard(cx)
+        if let Err(error) = self.coordinator.check_bucket_id_and_ticket(cx)
             && self.try_cancel(cx)
         {
-            return cx.fail(self.coordinator.origin, error);
+            return cx.fail_with(self.coordinator.origin, error);
         }
         self.coordinator.on_config_changed(cx);
         if let WritePhase::Replicating(replication, _) = &mut self.phase {
-            replication.change_quorum(cx, self.coordinator.quorum.clone());
+            replication.retarget_after_ring_change(cx, self.coordinator.quorum.clone());
         }
         self.reply_if_quorum_met(cx)
     }
@@ -280,24 +289,28 @@ impl Operation for WriteOp {
                 {
                     return self.reply_if_quorum_met(cx);
                 }
-                self.wait()
+                self.wait_for_next_timeout()
             }
-            Input::Notice(notice) => self.on_notice(cx, notice),
+            Input::Notice(notice) => self.on_local_result(cx, notice),
             Input::Timeout => self.on_timeout(cx),
             Input::ConfigChanged => self.on_config_changed(cx),
             Input::Cancel if self.try_cancel(cx) => {
-                cx.fail(coordinator.origin, errors::cancelled())
+                cx.fail_with(coordinator.origin, errors::cancelled())
             }
             // Replicas reject a record that was read before tombstone GC, so read it again.
             Input::GcEpochRaised if matches!(self.phase, WritePhase::Replicating(..)) => {
-                cx.submit(coordinator.handle, coordinator.location(), Job::ReadLatest);
-                self.wait()
+                cx.submit_job(
+                    coordinator.handle,
+                    coordinator.local_copy_location(),
+                    Job::ReadLatest,
+                );
+                self.wait_for_next_timeout()
             }
-            Input::Cancel | Input::GcEpochRaised => self.wait(),
+            Input::Cancel | Input::GcEpochRaised => self.wait_for_next_timeout(),
         }
     }
 
-    fn wait(&self) -> Flow {
+    fn wait_for_next_timeout(&self) -> Flow {
         let next = match &self.phase {
             WritePhase::Preparing(preparation) => preparation.next_timeout(),
             WritePhase::Applying(local) => local.next_timeout(),
@@ -307,12 +320,12 @@ impl Operation for WriteOp {
         Flow::WaitUntil(next.map_or(deadline, |next| next.min(deadline)))
     }
 
-    fn tags(&self) -> OpTags {
-        OpTags {
-            gc_slots: GcSlots::of(self.coordinator.write.record_key.token),
+    fn operation_flags(&self) -> OperationFlags {
+        OperationFlags {
+            gc_slots: GcEpochSlots::for_token(self.coordinator.write.record_key.token),
             is_forwarded: matches!(self.coordinator.origin, Origin::Peer { .. }),
             counts_local_acks: true,
-            ..OpTags::cancellable(self.coordinator.origin)
+            ..OperationFlags::cancellable_by(self.coordinator.origin)
         }
     }
 }
@@ -329,7 +342,7 @@ pub(crate) fn forget_local_acks(operations: &mut Operations, me: NodeId) {
 }
 
 /// True if a write may still store a record on this node, `me`, although the node does not own it.
-pub(crate) fn may_store_unowned(operations: &mut Operations, me: NodeId) -> bool {
+pub(crate) fn has_pending_unowned_write(operations: &mut Operations, me: NodeId) -> bool {
     operations
         .handles_of_type::<WriteOp>()
         .into_iter()

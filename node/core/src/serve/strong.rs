@@ -10,40 +10,40 @@
 //! | file | what it does |
 //! |---|---|
 //! | `serve/validate.rs` | turns a request into a `StrongCommand` |
-//! | `serve/strong/start.rs` | starts reads and writes, and hands a write to the local proposer |
+//! | `serve/strong/start_request.rs` | starts reads and writes, and hands a write to the local proposer |
 //! | `serve/put/forward.rs` | chooses the proposing owner, and asks another if that one fails |
 //! | `serve/strong/propose.rs` | the proposer: both phases, batching, and pauses after lost rounds |
 //! | `model/quorum.rs` | decides when a majority of each ring has voted |
-//! | `message/strong.rs` | `Prepare`, `Accept` and their responses |
+//! | `message/strong_paxos.rs` | `Prepare`, `Accept` and their responses |
 //! | `serve/strong/acceptor.rs` | the acceptor's messages: who may vote, and on which rounds |
-//! | `replica/strong.rs` | the rules of the acceptor, as jobs that promise, accept and propose |
+//! | `replica/strong_paxos.rs` | the rules of the acceptor, as jobs that promise, accept and propose |
 //! | `replica/paxos_jobs.rs` | the arguments and results of those jobs |
 //! | `model/versions/mode/strong.rs` | the key's state, and how two states merge |
 //! | `model/versions/mode/strong/apply.rs` | applies a `StrongCommand` to a state, at most once |
 //! | `model/versions/version_set/delta.rs` | what an `Accept` leaves out, and how an acceptor restores it |
 //! | `storage/format/strong.rs` | the state and the vote on disk |
 //! | `serve/strong/read.rs` | reads, which repair or propose when the owners differ |
-//! | `serve/strong/recover.rs` | replaces a corrupt record |
+//! | `serve/strong/corruption_recovery.rs` | replaces a corrupt record |
 
 pub(crate) mod acceptor;
+pub(crate) mod corruption_recovery;
 pub(crate) mod propose;
 pub(crate) mod read;
-pub(crate) mod recover;
-pub(crate) mod start;
+pub(crate) mod start_request;
 
 use bytes::Bytes;
 use quorate_ring::NodeId;
 use quorate_wire::{ErrorBody, ErrorCode, GetReply, UpdateKind, WriteRequest};
 
 use crate::{
-    cluster::{buckets::Bucket, owners::SiteScope},
-    effect::event::{Event, PaxosStep},
+    cluster::{buckets::Bucket, key_owners::QuorumSiteScope},
+    effect::observability_event::{Event, PaxosStep},
     message::{Principal, Role},
     model::{
         quorum::{Quorum, SloppyFallbacks, Threshold},
         versions::{Context, HlcTimestamp, VersionSet},
     },
-    runtime::{context::Cx, resend::ResendTimer},
+    runtime::{context::Cx, resend_timer::ResendTimer},
     serve::{put::forward::ClientWrite, to_client_version},
     storage::RecordKey,
 };
@@ -53,7 +53,7 @@ pub(crate) fn paxos_quorum(cx: &Cx<'_>, record_key: &RecordKey) -> Quorum {
     cx.cluster.joint_quorum(
         record_key,
         Threshold::Majority,
-        SiteScope::local(cx.cluster.me),
+        QuorumSiteScope::local(cx.cluster.me),
     )
 }
 
@@ -80,9 +80,9 @@ fn check_quorum_reachable(cx: &Cx<'_>, record_key: &RecordKey) -> Result<(), Err
     let message = format!(
         "{} reaches {} of {count} replicas of key {key}, but a majority is needed \
          (unreachable: {})",
-        cx.cluster.name(cx.cluster.me),
+        cx.cluster.node_name(cx.cluster.me),
         up.len(),
-        cx.cluster.names(down).join(", "),
+        cx.cluster.node_names(down).join(", "),
     );
     Err(ErrorBody::new(ErrorCode::Unavailable, message)
         .not_applied()
@@ -91,14 +91,14 @@ fn check_quorum_reachable(cx: &Cx<'_>, record_key: &RecordKey) -> Result<(), Err
 
 /// Returns an internal write request, without a client, that makes an owner propose the state of a
 /// key again.
-fn internal_write(
+fn reproposal_request(
     bucket: &Bucket,
     record_key: &RecordKey,
     update: UpdateKind,
     if_version: Option<u64>,
 ) -> ClientWrite {
-    let principal = Principal::internal(String::new(), Role::Write);
-    let (key, sort) = record_key.parts();
+    let principal = Principal::for_internal_request(String::new(), Role::Write);
+    let (key, sort) = record_key.key_and_sort_key();
     let request = WriteRequest {
         bucket: bucket.info.name.clone(),
         key,
@@ -119,7 +119,9 @@ fn report_paxos_step(cx: &mut Cx<'_>, step: PaxosStep) {
 fn sign_context(cx: &Cx<'_>, key: &RecordKey, version: u64) -> Bytes {
     let context = Context::default().with_timestamp(Some(HlcTimestamp::new(version)));
     let cluster = &cx.cluster;
-    cluster.context_key.seal(cluster.id, key, &context)
+    cluster
+        .context_key
+        .encode_with_mac(cluster.id, key, &context)
 }
 
 /// Returns the reply to a read, from a state that a quorum has accepted.
@@ -145,7 +147,7 @@ pub(crate) fn to_get_reply(
         contacted: count(contacted),
         responded: count(responded),
         fallbacks: 0,
-        replicas: cx.cluster.replicas_to_report(key.bucket),
+        replicas: cx.cluster.replica_count_for_clients(key.bucket),
         version: Some(number),
         background_share: None,
         digest: None,

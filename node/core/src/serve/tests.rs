@@ -24,18 +24,18 @@ use quorate_wire::{BucketOptions, Condition, GetRequest, Limit, Request, Respons
 
 use crate::{
     cluster::buckets::tests::ring_for,
-    message::fetch::{Fetch, FetchReply},
+    message::fetch_record::{Fetch, FetchReply},
 };
 use crate::{
     message::{
-        ForwardRequest, Message, ReplicaState, RpcId, WriteAck, gc::GcMessage, hint::HintMessage,
+        ForwardRequest, Message, ReplicaKeyState, RpcId, WriteAck, gc::GcMessage, hint::HintMessage,
     },
     model::{
         gc_epoch::GcEpoch,
-        versions::tests::sample::{dot_allocator, put},
+        versions::tests::fixtures::{dot_allocator, put},
     },
-    node::fixture::{Fixture, node, record, record_key, stable_config},
-    storage::{Table, gc_epochs::slot_of},
+    node::fixture::{Fixture, node_id, record, record_key, stable_config},
+    storage::{Table, gc_epochs::slot_of_token},
 };
 
 /// Takes the `Fetch` requests that the node has sent, except those that only measure the latency of
@@ -44,13 +44,11 @@ fn take_fetches(fixture: &mut Fixture) -> Vec<(NodeId, RpcId)> {
     fixture.take_sent(|message| match message {
         Message::Fetch {
             id,
-            request:
-                Fetch {
-                    digest_threshold: full_max,
-                    ..
-                },
+            request: Fetch {
+                digest_threshold, ..
+            },
             ..
-        } if *full_max != Some(0) => Some(*id),
+        } if *digest_threshold != Some(0) => Some(*id),
         _ => None,
     })
 }
@@ -70,11 +68,11 @@ fn respond_to_fetches(fixture: &mut Fixture) -> usize {
         }
         for (from, (id, store_key)) in fetches {
             let stored = fixture
-                .table(Table::Objects)
+                .table_contents(Table::Objects)
                 .into_iter()
                 .find(|(key, _)| *key == store_key);
-            let state = stored.map_or(ReplicaState::Absent, |(_, record)| {
-                ReplicaState::Present(record)
+            let state = stored.map_or(ReplicaKeyState::Absent, |(_, record)| {
+                ReplicaKeyState::Present(record)
             });
             fixture.receive_from(from, fetch_reply(id, state));
             gets.insert(id);
@@ -115,10 +113,10 @@ fn with_options(mode: &str, options: BucketOptions) -> Fixture {
         ..options
     };
     catalogue
-        .create(node(2), mode, &options, &ring_for(3))
+        .create(node_id(2), mode, &options, &ring_for(3))
         .unwrap();
     let buckets = catalogue.to_bytes().into();
-    fixture.adopt(&fixture.config().with_buckets(buckets, String::new()));
+    fixture.adopt_config(&fixture.config().with_buckets(buckets, String::new()));
     fixture
 }
 
@@ -126,7 +124,7 @@ fn with_options(mode: &str, options: BucketOptions) -> Fixture {
 /// or the one `further` ranges after it.
 fn raise_gc_epoch(fixture: &mut Fixture, key: &str, further: u8) {
     let body = GcMessage::StaleGcEpoch {
-        slot: slot_of(fixture.record_key(key).token).wrapping_add(further),
+        slot: slot_of_token(fixture.record_key(key).token).wrapping_add(further),
         gc_epoch: GcEpoch::ZERO.next(fixture.config().epoch),
     };
     fixture.receive(2, Message::Gc { id: RpcId(0), body });
@@ -135,12 +133,12 @@ fn raise_gc_epoch(fixture: &mut Fixture, key: &str, further: u8) {
 fn stop_other_owners(fixture: &mut Fixture, key: &str) {
     let cluster = &fixture.node.shared.cluster;
     let owners = cluster.owners(&record_key(cluster, key));
-    for owner in owners.into_iter().filter(|owner| *owner != node(1)) {
+    for owner in owners.into_iter().filter(|owner| *owner != node_id(1)) {
         fixture.stop_peer(owner);
     }
 }
 
-fn fetch_reply(id: RpcId, state: ReplicaState) -> Message {
+fn fetch_reply(id: RpcId, state: ReplicaKeyState) -> Message {
     Message::Fetched {
         id,
         reply: FetchReply {
@@ -156,28 +154,32 @@ fn fetch_reply(id: RpcId, state: ReplicaState) -> Message {
 #[test]
 fn put_succeeds_after_w_durable_acks() {
     let mut fixture = Fixture::new(3);
-    let key = fixture.key(true);
-    fixture.hold_disk();
+    let key = fixture.key_by_ownership(true);
+    fixture.hold_disk_completions();
     let put = fixture.put(&key, |write| write.w = Some(2));
     let copies = fixture.take_replicates();
-    assert_eq!(copies.len(), 2, "both other replicas get a copy immediately");
+    assert_eq!(
+        copies.len(),
+        2,
+        "both other replicas get a copy immediately"
+    );
     fixture.ack_durable(copies[0].0, copies[0].1);
     fixture.ack_durable(copies[0].0, copies[0].1);
-    assert!(fixture.reply(put).is_none(), "one node counts once");
-    fixture.release_disk();
+    assert!(fixture.reply_for(put).is_none(), "one node counts once");
+    fixture.release_disk_completions();
     assert_eq!(fixture.expect_written(put).durable_on.len(), 2);
 }
 
 #[test]
 fn replica_rejection_does_not_count_towards_w() {
     let mut fixture = Fixture::new(3);
-    let key = fixture.key(true);
+    let key = fixture.key_by_ownership(true);
     let put = fixture.put(&key, |write| write.w = Some(2));
     let copies = fixture.take_replicates();
     let (from, id) = copies[0];
     let verdict = WriteAck::Overloaded(Limit::StoreQueueBytes);
     fixture.receive_from(from, Message::Replicated { id, verdict });
-    assert!(fixture.reply(put).is_none());
+    assert!(fixture.reply_for(put).is_none());
     fixture.ack_durable(copies[1].0, copies[1].1);
     assert_eq!(fixture.expect_written(put).durable_on.len(), 2);
 }
@@ -185,12 +187,14 @@ fn replica_rejection_does_not_count_towards_w() {
 #[test]
 fn write_quorum_error_gives_reason_per_replica() {
     let mut fixture = Fixture::new(3);
-    let put = fixture.put(&fixture.key(true), |write| write.timeout_ms = 1_000);
+    let put = fixture.put(&fixture.key_by_ownership(true), |write| {
+        write.timeout_ms = 1_000
+    });
     let (from, id) = fixture.take_replicates()[0];
     let verdict = WriteAck::Overloaded(Limit::DiskFull);
     fixture.receive_from(from, Message::Replicated { id, verdict });
     fixture.advance_ms(1_500);
-    let Some(Response::Error(error)) = fixture.reply(put) else {
+    let Some(Response::Error(error)) = fixture.reply_for(put) else {
         panic!("one copy is too few");
     };
     let mentions = |why| error.message.matches(why).count() == 1;
@@ -204,7 +208,7 @@ fn write_quorum_error_gives_reason_per_replica() {
 #[test]
 fn fallback_stores_hint_for_unresponsive_replica() {
     let mut fixture = Fixture::new(5);
-    let key = fixture.key(true);
+    let key = fixture.key_by_ownership(true);
     let put = fixture.put(&key, |write| write.w = Some(3));
     let copies = fixture.take_replicates();
     fixture.ack_durable(copies[0].0, copies[0].1);
@@ -219,7 +223,7 @@ fn fallback_stores_hint_for_unresponsive_replica() {
 #[test]
 fn fallback_is_reused_after_slow_replica_acks() {
     let mut fixture = Fixture::new(4);
-    let put = fixture.put(&fixture.key(true), |write| {
+    let put = fixture.put(&fixture.key_by_ownership(true), |write| {
         write.w = Some(3);
         write.timeout_ms = 20_000;
     });
@@ -231,7 +235,7 @@ fn fallback_is_reused_after_slow_replica_acks() {
     let (to, (second, unresponsive)) = take_hints(&mut fixture)[0];
     assert!(to == fallback && unresponsive != slow);
     fixture.ack_durable(fallback, first);
-    assert!(fixture.reply(put).is_none(), "the old ack is ignored");
+    assert!(fixture.reply_for(put).is_none(), "the old ack is ignored");
     fixture.ack_durable(fallback, second);
     assert_eq!(fixture.expect_written(put).durable_on.len(), 3);
 }
@@ -239,7 +243,7 @@ fn fallback_is_reused_after_slow_replica_acks() {
 #[test]
 fn departed_fallback_gets_no_second_hint() {
     let mut fixture = Fixture::new(4);
-    fixture.put(&fixture.key(true), |write| {
+    fixture.put(&fixture.key_by_ownership(true), |write| {
         write.w = Some(3);
         write.timeout_ms = 20_000;
     });
@@ -247,8 +251,10 @@ fn departed_fallback_gets_no_second_hint() {
     let (fallback, (first, slow)) = take_hints(&mut fixture)[0];
     fixture.ack_durable(fallback, first);
     fixture.ack_durable(slow, first);
-    let others: Vec<usize> = (1..=4).filter(|other| node(*other) != fallback).collect();
-    fixture.adopt(&stable_config(&fixture.config(), &others));
+    let others: Vec<usize> = (1..=4)
+        .filter(|other| node_id(*other) != fallback)
+        .collect();
+    fixture.adopt_config(&stable_config(&fixture.config(), &others));
     fixture.advance_ms(5_000);
     assert_eq!(take_hints(&mut fixture), []);
 }
@@ -256,10 +262,10 @@ fn departed_fallback_gets_no_second_hint() {
 #[test]
 fn hint_is_resent_after_config_change() {
     let mut fixture = Fixture::new(4);
-    let put = fixture.put(&fixture.key(true), |write| write.w = Some(2));
+    let put = fixture.put(&fixture.key_by_ownership(true), |write| write.w = Some(2));
     fixture.advance_ms(1_500);
     assert!(!take_hints(&mut fixture).is_empty());
-    fixture.adopt(&fixture.config().with_directories(&[], String::new()));
+    fixture.adopt_config(&fixture.config().with_data_dir_ids(&[], String::new()));
     fixture.advance_ms(1_500);
     let (fallback, (id, _)) = take_hints(&mut fixture)[0];
     fixture.ack_durable(fallback, id);
@@ -269,7 +275,7 @@ fn hint_is_resent_after_config_change() {
 #[test]
 fn strict_write_uses_no_fallbacks() {
     let mut fixture = Fixture::new(5);
-    let key = fixture.key(true);
+    let key = fixture.key_by_ownership(true);
     let put = fixture.put(&key, |write| {
         write.w = Some(3);
         write.sloppy = Some(false);
@@ -288,7 +294,7 @@ fn strict_write_uses_no_fallbacks() {
 #[test]
 fn forwarded_write_tries_next_replica_after_timeout() {
     let mut fixture = Fixture::new(5);
-    let key = fixture.key(false);
+    let key = fixture.key_by_ownership(false);
     let put = fixture.put(&key, |_| {});
     let first = take_forwards(&mut fixture);
     assert_eq!(first.len(), 1);
@@ -308,7 +314,7 @@ fn forwarded_write_tries_next_replica_after_timeout() {
 #[test]
 fn write_to_corrupt_record_is_forwarded() {
     let mut fixture = Fixture::new(3);
-    let key = fixture.key(true);
+    let key = fixture.key_by_ownership(true);
     fixture.store_raw(&key, Bytes::from_static(b"rotten"));
     let put = fixture.put(&key, |write| write.w = Some(1));
     assert!(
@@ -335,7 +341,7 @@ fn get_reports_replica_count_only_above_default() {
         };
         let catalogue = &mut fixture.node.shared.cluster.catalogue;
         catalogue
-            .create(node(2), "wide", &options, &ring_for(n))
+            .create(node_id(2), "wide", &options, &ring_for(n))
             .unwrap();
         let get = fixture.request(Request::Get(GetRequest {
             bucket: "wide".to_owned(),
@@ -352,7 +358,7 @@ fn get_reports_replica_count_only_above_default() {
 #[test]
 fn get_contacts_only_r_replicas() {
     let mut fixture = Fixture::new(3);
-    let key = fixture.key(true);
+    let key = fixture.key_by_ownership(true);
     let alone = fixture.get(&key, 1);
     assert!(
         fixture.expect_read(alone).siblings.is_empty(),
@@ -362,23 +368,23 @@ fn get_contacts_only_r_replicas() {
     let two = fixture.get(&key, 2);
     let sent = take_fetches(&mut fixture);
     assert_eq!(sent.len(), 1, "the second read is local");
-    assert!(fixture.reply(two).is_none());
+    assert!(fixture.reply_for(two).is_none());
 }
 
 #[test]
 fn majority_read_repairs_before_responding() {
     let mut fixture = Fixture::new(3);
-    let key = fixture.key(true);
+    let key = fixture.key_by_ownership(true);
     let get = fixture.get(&key, 2);
     let (from, id) = take_fetches(&mut fixture)[0];
-    let state = ReplicaState::Present(fixture.record(&key, "newer"));
-    fixture.hold_disk();
+    let state = ReplicaKeyState::Present(fixture.peer_record(&key, "newer"));
+    fixture.hold_disk_completions();
     fixture.receive_from(from, fetch_reply(id, state));
     assert!(
-        fixture.reply(get).is_none(),
+        fixture.reply_for(get).is_none(),
         "this node does not have it on disk yet"
     );
-    fixture.release_disk();
+    fixture.release_disk_completions();
     assert_eq!(
         fixture.expect_read(get).siblings[0].value.as_deref(),
         Some(&b"newer"[..])
@@ -388,34 +394,34 @@ fn majority_read_repairs_before_responding() {
 #[test]
 fn restarted_read_ignores_outdated_local_repair() {
     let mut fixture = Fixture::new(3);
-    let key = fixture.key(true);
+    let key = fixture.key_by_ownership(true);
     let get = fixture.get(&key, 2);
     let (from, id) = take_fetches(&mut fixture)[0];
-    fixture.hold_disk();
-    fixture.adopt(&stable_config(&fixture.config(), &[1, 2, 3]));
+    fixture.hold_disk_completions();
+    fixture.adopt_config(&stable_config(&fixture.config(), &[1, 2, 3]));
     let first = put(None, &mut dot_allocator(9), 1, &[], Some("first"));
     let second = put(Some(&first), &mut dot_allocator(8), 2, &[], Some("second"));
     let record_key = fixture.record_key(&key);
-    let state = |version_set| ReplicaState::Present(record(&record_key, version_set));
+    let state = |version_set| ReplicaKeyState::Present(record(&record_key, version_set));
     fixture.receive_from(from, fetch_reply(id, state(first)));
-    fixture.release_one(); // The new ring: the read begins again.
+    fixture.release_one_completion(); // The new ring: the read begins again.
     let (from, id) = take_fetches(&mut fixture)[0];
     fixture.receive_from(from, fetch_reply(id, state(second)));
-    fixture.release_one(); // The first repair.
-    assert!(fixture.reply(get).is_none());
-    fixture.release_disk();
+    fixture.release_one_completion(); // The first repair.
+    assert!(fixture.reply_for(get).is_none());
+    fixture.release_disk_completions();
     assert_eq!(fixture.expect_read(get).siblings.len(), 2);
 }
 
 #[test]
 fn unreadable_record_does_not_count_as_absent() {
     let mut fixture = Fixture::new(3);
-    let key = fixture.key(true);
+    let key = fixture.key_by_ownership(true);
     let get = fixture.get(&key, 2);
     let (from, id) = take_fetches(&mut fixture)[0];
-    let corrupt = fetch_reply(id, ReplicaState::Unreadable);
+    let corrupt = fetch_reply(id, ReplicaKeyState::Unreadable);
     fixture.receive_from(from, corrupt);
-    assert!(fixture.reply(get).is_none());
+    assert!(fixture.reply_for(get).is_none());
     let next = take_fetches(&mut fixture);
     assert_eq!(next.len(), 1, "another replica is asked instead");
     assert_ne!(next[0].0, from);
@@ -476,7 +482,10 @@ fn retried_put_reads_replicas_before_applying() {
     let mut fixture = Fixture::new(3);
     fixture.put("cart", |write| write.retry = true);
     assert!(!take_fetches(&mut fixture).is_empty());
-    assert!(fixture.stored("cart").is_none(), "they may have applied it");
+    assert!(
+        fixture.stored_record("cart").is_none(),
+        "they may have applied it"
+    );
 }
 
 #[test]

@@ -10,7 +10,8 @@ mod restore;
 use bytes::Bytes;
 use quorate_wire::{
     BucketInfo, Condition, ContentType, ErrorBody, ErrorCode, GetRequest, Sites, UpdateKind,
-    WriteBasis, WriteGuard, WriteRequest, name::SORT_BYTES_MAX, request::SESSION_CONTEXTS_MAX,
+    WriteBasis, WriteGuard, WriteRequest, record_name::SORT_BYTES_MAX,
+    request::SESSION_CONTEXTS_MAX,
 };
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
@@ -18,19 +19,19 @@ use super::KEY_BYTES_MAX;
 use crate::{
     cluster::{
         buckets::{Bucket, check_quorum},
-        owners::SiteScope,
+        key_owners::QuorumSiteScope,
     },
     message::Principal,
     model::{
         quorum::Threshold,
         versions::{
             Context, OpId, Precondition, VersionVector,
-            mode::{self, Protocol, TtlStart, WriteEffect},
+            mode::{self, ReplicationProtocol, TtlStart, WriteEffect},
             strong::{self, apply},
         },
     },
     runtime::context::Cx,
-    serve::put::timing::WriteTiming,
+    serve::put::timestamp_and_expiry::WriteTiming,
     storage::{BucketId, RecordKey},
 };
 
@@ -109,8 +110,10 @@ pub(crate) fn validate(
 ) -> Result<ValidWrite, ErrorBody> {
     restore::check_request(cx, request, source)?;
     match (source, &request.value) {
-        (WriteSource::Put, None) => return Err(invalid("a put needs a value")),
-        (WriteSource::Delete, Some(_)) => return Err(invalid("a delete cannot have a value")),
+        (WriteSource::Put, None) => return Err(invalid_argument_error("a put needs a value")),
+        (WriteSource::Delete, Some(_)) => {
+            return Err(invalid_argument_error("a delete cannot have a value"));
+        }
         _ => {}
     }
     let (bucket, record_key) = resolve_key(cx, &request.bucket, &request.key, &request.sort)?;
@@ -126,27 +129,29 @@ pub(crate) fn validate(
         }
     }
     let guard = request.guard;
-    cx.cluster.catalogue.check_guard(&bucket, guard)?;
-    resolve_basis(&bucket, request);
+    cx.cluster
+        .catalogue
+        .check_expected_id_or_ticket(&bucket, guard)?;
+    require_absent_if_read_absent(&bucket, request);
     if request.update == UpdateKind::Add {
         if !bucket.info.sorted {
             return Err(unsorted_bucket_error(&bucket));
         }
         if request.value.as_ref().is_none_or(|value| !value.is_empty()) {
-            return Err(invalid("a set member cannot have a value"));
+            return Err(invalid_argument_error("a set member cannot have a value"));
         }
     }
     if request.content_type.is_some()
         && (request.update != UpdateKind::Set || request.value.is_none())
     {
-        return Err(invalid("only a put can have a content type"));
+        return Err(invalid_argument_error("only a put can have a content type"));
     }
     if request.update == UpdateKind::Renew {
         if request.value.as_ref().is_none_or(|value| !value.is_empty()) {
-            return Err(invalid("a ttl renewal cannot have a value"));
+            return Err(invalid_argument_error("a ttl renewal cannot have a value"));
         }
         if request.condition == Condition::IfAbsent || request.if_version == Some(0) {
-            return Err(invalid(
+            return Err(invalid_argument_error(
                 "a renewal needs an existing value, so it cannot require that the key is absent",
             )
             .not_applied()
@@ -154,20 +159,20 @@ pub(crate) fn validate(
         }
         // Require a ttl, so that omitting it by accident cannot make a value permanent.
         let has_ttl = request.ttl_ms.or(request.expires_at_ms).is_some() || bucket.info.ttl_ms != 0;
-        if !has_ttl && bucket.rules().supports_renewals {
-            return Err(invalid(
+        if !has_ttl && bucket.mode_rules().supports_renewals {
+            return Err(invalid_argument_error(
                 "the bucket has no ttl, so a renewal needs one; 0 means no expiry",
             ));
         }
     }
     let id = request.op_id[..].try_into();
-    let id = id.map_err(|_| invalid("an operation id must be 16 bytes long"))?;
+    let id = id.map_err(|_| invalid_argument_error("an operation id must be 16 bytes long"))?;
     let context = match &request.context {
         Some(sealed) => decode_context(cx, &record_key, sealed).map_err(|error| {
-            bucket_swapped_error(cx, request, &record_key, sealed).unwrap_or(error)
+            wrong_bucket_generation_error(cx, request, &record_key, sealed).unwrap_or(error)
         })?,
         None if request.condition == Condition::IfMatch && request.if_version.is_none() => {
-            return Err(invalid(
+            return Err(invalid_argument_error(
                 "a write on the condition that the key is unchanged needs a context",
             ));
         }
@@ -179,7 +184,7 @@ pub(crate) fn validate(
     };
     let is_forwarded = matches!(source, WriteSource::Forwarded { .. });
     let timing = WriteTiming::from_request(cx, &bucket, request, op.id, is_forwarded)?;
-    timing.set_issue_time(cx, request);
+    timing.set_first_attempt_time(cx, request);
     let parts = CommonWriteFields {
         bucket,
         record_key,
@@ -191,18 +196,20 @@ pub(crate) fn validate(
     if request.restore.is_some() {
         return restore::validate(parts, request, source);
     }
-    match parts.bucket.rules().protocol {
-        Protocol::Eventual(effect_of) => {
+    match parts.bucket.mode_rules().protocol {
+        ReplicationProtocol::Eventual(effect_of) => {
             validate_eventual(parts, request, effect_of).map(ValidWrite::Eventual)
         }
-        Protocol::Consensus => validate_strong(parts, request, source).map(ValidWrite::Strong),
+        ReplicationProtocol::Consensus => {
+            validate_strong(parts, request, source).map(ValidWrite::Strong)
+        }
     }
 }
 
 /// Makes a strong write conditional on absence if it is based on a read that found no key.
-fn resolve_basis(bucket: &Bucket, request: &mut WriteRequest) {
+fn require_absent_if_read_absent(bucket: &Bucket, request: &mut WriteRequest) {
     if request.basis == Some(WriteBasis::MissingKey)
-        && matches!(bucket.rules().protocol, Protocol::Consensus)
+        && matches!(bucket.mode_rules().protocol, ReplicationProtocol::Consensus)
         && request.condition == Condition::None
         && request.if_version.is_none()
         && request.restore.is_none()
@@ -219,7 +226,7 @@ fn require_bulk_load_ticket(request: &WriteRequest, source: WriteSource) -> Resu
     {
         return Ok(());
     }
-    Err(invalid(format!(
+    Err(invalid_argument_error(format!(
         "a write to {:?} needs the ticket of its bulk load",
         request.bucket
     ))
@@ -228,7 +235,7 @@ fn require_bulk_load_ticket(request: &WriteRequest, source: WriteSource) -> Resu
 }
 
 /// Returns the error for a context from another generation of the bucket: `conflict` for a conditional write.
-fn bucket_swapped_error(
+fn wrong_bucket_generation_error(
     cx: &Cx<'_>,
     request: &WriteRequest,
     key: &RecordKey,
@@ -266,7 +273,7 @@ fn validate_eventual(
     effect_of: impl FnOnce(&BucketInfo, &WriteRequest) -> Result<WriteEffect, ErrorBody>,
 ) -> Result<EventualWrite, ErrorBody> {
     let info = &parts.bucket.info;
-    let rules = parts.bucket.rules();
+    let rules = parts.bucket.mode_rules();
     if request.if_version.is_some() {
         return Err(mode::bucket_error(
             info,
@@ -281,7 +288,7 @@ fn validate_eventual(
     }
     let size = request.value.as_ref().map_or(0, Bytes::len);
     if size > info.value_bytes_max as usize && request.restore.is_none() {
-        return Err(invalid(format!(
+        return Err(invalid_argument_error(format!(
             "a value in bucket {:?} must be at most {} bytes, not {size} (limit value_bytes_max)",
             info.name, info.value_bytes_max
         )));
@@ -312,9 +319,9 @@ fn validate_eventual(
         },
         effect,
         timing,
-        threshold: Threshold::write(info, request.w, request.pw),
+        threshold: Threshold::for_write(info, request.w, request.pw),
         w,
-        sites: SiteScope::count(info, request.sites)?,
+        sites: QuorumSiteScope::validate_site_count(info, request.sites)?,
         sloppy: request.sloppy.unwrap_or(info.sloppy),
         bucket: parts.bucket,
         record_key: parts.record_key,
@@ -334,11 +341,11 @@ fn validate_strong(
         || request.sloppy.is_some()
         || request.sites.is_some()
     {
-        return Err(quorum_options_error(&parts.bucket));
+        return Err(strong_quorum_option_error(&parts.bucket));
     }
     let is_from_client = !matches!(source, WriteSource::Forwarded { .. });
     if is_from_client && matches!(request.update, UpdateKind::Read | UpdateKind::Expire) {
-        return Err(invalid(
+        return Err(invalid_argument_error(
             "this update type is internal; use a get to read a key",
         ));
     }
@@ -355,11 +362,11 @@ fn validate_strong(
         expires_at_ms: timing.expires_at_ms,
         // The size of an append's result is known only when the proposer applies the append.
         value_bytes_max: parts.bucket.info.value_bytes_max as usize,
-        may_run_elsewhere: timing.retry.is_possible(),
-        dedup_proof: if timing.retry.is_possible() {
-            apply::DedupProof::SendTimeOnly
+        may_run_elsewhere: timing.retry.may_be_retry(),
+        dedup_proof: if timing.retry.may_be_retry() {
+            apply::NotARetryProof::SendTimeOnly
         } else {
-            apply::DedupProof::StateUnchanged
+            apply::NotARetryProof::StateUnchanged
         },
         sent_ms: timing.sent_ms.unwrap_or(0),
     };
@@ -401,7 +408,7 @@ pub(crate) fn resolve_key(
 ) -> Result<(Bucket, RecordKey), ErrorBody> {
     if key.is_empty() || key.len() > KEY_BYTES_MAX {
         let length = key.len();
-        return Err(invalid(format!(
+        return Err(invalid_argument_error(format!(
             "a key must be 1 to {KEY_BYTES_MAX} bytes long, not {length}"
         )));
     }
@@ -417,7 +424,7 @@ pub(crate) fn resolve_key(
 pub(crate) fn check_sort_key(sort: &[u8]) -> Result<(), ErrorBody> {
     if sort.len() > SORT_BYTES_MAX {
         let length = sort.len();
-        return Err(invalid(format!(
+        return Err(invalid_argument_error(format!(
             "a sort key must be at most {SORT_BYTES_MAX} bytes long, not {length}"
         )));
     }
@@ -426,7 +433,7 @@ pub(crate) fn check_sort_key(sort: &[u8]) -> Result<(), ErrorBody> {
 
 /// Returns the error for a request that uses sort keys or items in an unsorted bucket.
 pub(crate) fn unsorted_bucket_error(bucket: &Bucket) -> ErrorBody {
-    invalid(format!(
+    invalid_argument_error(format!(
         "bucket {:?} is not sorted: it has no sort keys, items or sets. Create a sorted bucket \
          with `quorate bucket create NAME --sorted`",
         bucket.info.name
@@ -442,7 +449,7 @@ pub(crate) fn session_vector(
 ) -> Result<VersionVector, ErrorBody> {
     if get.session_contexts.len() > SESSION_CONTEXTS_MAX {
         let count = get.session_contexts.len();
-        return Err(invalid(format!(
+        return Err(invalid_argument_error(format!(
             "a get accepts at most {SESSION_CONTEXTS_MAX} contexts, not {count}"
         )));
     }
@@ -460,7 +467,9 @@ pub(crate) fn decode_context(
     sealed: &[u8],
 ) -> Result<Context, ErrorBody> {
     let cluster = cx.cluster;
-    let opened = cluster.context_key.open(cluster.id, record_key, sealed);
+    let opened = cluster
+        .context_key
+        .verify_and_decode(cluster.id, record_key, sealed);
     opened.map_err(|error| {
         let key = &record_key;
         let message = format!("bad context for key {key}: {error}; read the key again");
@@ -469,14 +478,14 @@ pub(crate) fn decode_context(
 }
 
 /// Returns the error for a request that names a quorum in a strong bucket.
-pub(crate) fn quorum_options_error(bucket: &Bucket) -> ErrorBody {
-    invalid(format!(
+pub(crate) fn strong_quorum_option_error(bucket: &Bucket) -> ErrorBody {
+    invalid_argument_error(format!(
         "bucket {:?} is strong and always uses a majority of the replicas, so it accepts no \
          quorum options (r, pr, w, pw, sloppy, sites)",
         bucket.info.name
     ))
 }
 
-pub(crate) fn invalid(message: impl Into<String>) -> ErrorBody {
+pub(crate) fn invalid_argument_error(message: impl Into<String>) -> ErrorBody {
     ErrorBody::new(ErrorCode::InvalidArgument, message)
 }

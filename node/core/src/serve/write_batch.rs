@@ -23,11 +23,11 @@ use quorate_wire::{
 
 use self::absence_check::AbsenceCheck;
 use crate::{
-    cluster::owners::SiteScope,
-    effect::{event::Event, notice::Notice},
+    cluster::key_owners::QuorumSiteScope,
+    effect::{internal_message::OperationNotice, observability_event::Event},
     message::{
         Principal, WriteAck,
-        fetch::FindAbsent,
+        fetch_record::FindAbsentKeys,
         handoff::{HANDOFF_RECORDS_MAX, Handoff, HandoffRecord},
     },
     model::{
@@ -38,8 +38,8 @@ use crate::{
     replica::{Caller, Job, JobResult, OpHandle},
     runtime::{
         context::{Cx, Origin},
-        operation::{Flow, Input, OpTags, Operation, Operations, Reply},
-        resend::ResendTimer,
+        operation_table::{Flow, Input, Operation, OperationFlags, Operations, Reply},
+        resend_timer::ResendTimer,
         scatter_gather::Gather,
     },
     serve::{
@@ -90,7 +90,7 @@ impl BatchEntry {
             return None;
         };
         let (cluster, key) = (cx.cluster, &write.record_key);
-        let quorum = cluster.joint_quorum(key, write.threshold, SiteScope::local(cluster.me));
+        let quorum = cluster.joint_quorum(key, write.threshold, QuorumSiteScope::local(cluster.me));
         let reaches = |node| cluster.reaches(node);
         let needs_hint = write.sloppy
             && !quorum.voters().all(reaches)
@@ -120,8 +120,8 @@ impl BatchEntry {
     /// True if the responses to the absence check meet every read quorum that an individual write might use.
     fn has_read_quorum(&self) -> bool {
         [
-            self.write.threshold.overlapping(),
-            Threshold::of_reads(&self.write.bucket.info),
+            self.write.threshold.overlapping_read_threshold(),
+            Threshold::default_for_reads(&self.write.bucket.info),
         ]
         .into_iter()
         .all(|threshold| {
@@ -156,7 +156,7 @@ struct WriteBatchOp {
     /// For each replica, the indexes of the entries that the current phase concerns.
     entries_by_node: LiteMap<NodeId, Vec<usize>>,
     phase: BatchPhase,
-    lookups: Gather<FindAbsent, ()>,
+    lookups: Gather<FindAbsentKeys, ()>,
     copies: Gather<Handoff, ()>,
     /// The jobs of the local replica that have not ended.
     open_jobs: usize,
@@ -183,7 +183,7 @@ pub(super) fn begin(
     }
     entries.sort_by(|left, right| left.write.record_key.cmp(&right.write.record_key));
     entries.dedup_by(|left, right| left.write.record_key == right.write.record_key);
-    let handle = cx.out.new_handle();
+    let handle = cx.out.new_op_handle();
     let keys = entries.iter().map(|entry| entry.write.record_key.clone());
     // Limit concurrent batches: each counts as one request, but costs a scan and many writes.
     let has_capacity = operations.handles_of_type::<WriteBatchOp>().len() < cx.limits.scans_max;
@@ -207,10 +207,10 @@ pub(super) fn begin(
         entries,
         phase: BatchPhase::CheckingAbsence(lookup, cx.now.mono + READ_AGE_MAX),
         lookups: Gather::new(handle),
-        copies: Gather::secondary(handle),
+        copies: Gather::new_with_separate_ids(handle),
         open_jobs: 0,
         stragglers_until: None,
-        deadline: cx.cluster.deadline(request.timeout_ms),
+        deadline: cx.cluster.request_deadline(request.timeout_ms),
     };
     for (node, indexes) in op
         .entries_by_node
@@ -221,7 +221,7 @@ pub(super) fn begin(
             .iter()
             .map(|index| op.entries[*index].write.record_key.clone())
             .collect();
-        op.lookups.call(cx, *node, FindAbsent { keys });
+        op.lookups.call(cx, *node, FindAbsentKeys { keys });
     }
     operations.register(handle, op);
 }
@@ -253,21 +253,21 @@ fn entries_by_node(entries: &[BatchEntry]) -> LiteMap<NodeId, Vec<usize>> {
 impl WriteBatchOp {
     fn on_reply(&mut self, cx: &mut Cx<'_>, reply: Reply) {
         if matches!(self.phase, BatchPhase::CheckingAbsence(..)) {
-            if let Some((node, absent)) = self.lookups.accept(cx, reply) {
-                self.lookups.record(node, ());
+            if let Some((node, absent)) = self.lookups.accept_reply(cx, reply) {
+                self.lookups.record_response(node, ());
                 for (index, is_absent) in self.entries_by_node[&node].iter().zip(absent) {
                     self.entries[*index].is_skipped |= !is_absent;
                     self.entries[*index].acks.push(node);
                 }
             }
-        } else if let Some((node, receipt)) = self.copies.accept(cx, reply) {
+        } else if let Some((node, receipt)) = self.copies.accept_reply(cx, reply) {
             // An overloaded replica stays pending, so that the batch waits for it as for a slow one.
             let is_overloaded = receipt
                 .verdicts
                 .iter()
                 .any(|(verdict, _)| matches!(verdict, WriteAck::Overloaded(_)));
             if !is_overloaded {
-                self.copies.record(node, ());
+                self.copies.record_response(node, ());
             }
             for (index, (verdict, _)) in self.entries_by_node[&node].iter().zip(receipt.verdicts) {
                 if verdict == WriteAck::Durable && !self.entries[*index].acks.contains(&node) {
@@ -286,8 +286,8 @@ impl WriteBatchOp {
             }
             BatchPhase::CheckingAbsence(..) if self.lookups.has_responded(cx.cluster.me) => {
                 let is_complete = !self.lookups.pending().any(reaches);
-                if is_complete || self.has_waited_enough(cx, BatchEntry::has_read_quorum) {
-                    cx.batch_jobs(|cx| self.create_versions(cx));
+                if is_complete || self.is_straggler_wait_over(cx, BatchEntry::has_read_quorum) {
+                    cx.batch_replica_jobs(|cx| self.create_versions(cx));
                     return self.advance(cx);
                 }
             }
@@ -297,16 +297,16 @@ impl WriteBatchOp {
             }
             BatchPhase::Replicating => {
                 let is_complete = self.open_jobs == 0 && !self.copies.pending().any(reaches);
-                if is_complete || self.has_waited_enough(cx, BatchEntry::has_write_quorum) {
+                if is_complete || self.is_straggler_wait_over(cx, BatchEntry::has_write_quorum) {
                     return self.finish(cx);
                 }
             }
             BatchPhase::CheckingAbsence(..) | BatchPhase::CreatingVersions(_) => {}
         }
-        self.wait()
+        self.wait_for_next_timeout()
     }
 
-    fn has_waited_enough(&mut self, cx: &Cx<'_>, has_quorum: fn(&BatchEntry) -> bool) -> bool {
+    fn is_straggler_wait_over(&mut self, cx: &Cx<'_>, has_quorum: fn(&BatchEntry) -> bool) -> bool {
         if self.stragglers_until.is_none()
             && self
                 .entries
@@ -331,11 +331,11 @@ impl WriteBatchOp {
                 && let Ok(mut intent) =
                     entry
                         .write
-                        .build_intent(cx, Some(VersionSet::new()), entry.gc_epoch)
+                        .build_write_intent(cx, Some(VersionSet::new()), entry.gc_epoch)
             {
                 intent.is_known_absent = true;
                 let job = Job::Coordinate(Box::new(intent));
-                cx.submit_for(
+                cx.submit_job_for(
                     Caller::BulkItem(self.handle, number),
                     &entry.write.record_key,
                     job,
@@ -370,7 +370,7 @@ impl WriteBatchOp {
                     dot,
                     op: entry.write.op,
                     timestamp: state.timestamp(),
-                    window_end: state.rules().window_end(dot),
+                    window_end: state.rules().increment_expiry(dot),
                     rule: *rule,
                 });
             }
@@ -379,7 +379,7 @@ impl WriteBatchOp {
         self.open_jobs -= 1;
         // If the disk rejects a version that exists already, other replicas may still store it.
         entry.is_skipped = entry.record.is_empty();
-        if matches!(done, JobResult::Stored { .. }) && cx.may_acknowledge() {
+        if matches!(done, JobResult::Stored { .. }) && cx.counts_toward_quorums() {
             entry.acks.push(cx.cluster.me);
         }
     }
@@ -442,15 +442,15 @@ impl WriteBatchOp {
             };
             outcomes[entry.position] = outcome;
             if let Some(dot) = entry.dot {
-                cx.replica.counters.record_outcome(dot, ack);
+                cx.replica.counters.record_ack_state(dot, ack);
             }
         }
         let replicas = self
             .entries_by_node
             .keys()
-            .map(|node| cx.cluster.name(*node))
+            .map(|node| cx.cluster.node_name(*node))
             .collect();
-        cx.finish(
+        cx.finish_with(
             self.origin,
             Response::WriteBatch(WriteBatchReply { outcomes, replicas }),
         )
@@ -461,19 +461,19 @@ impl Operation for WriteBatchOp {
     fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
         match input {
             Input::Reply(reply) => self.on_reply(cx, reply),
-            Input::Notice(Notice::BulkItemDone(number, done)) => {
+            Input::Notice(OperationNotice::BulkItemDone(number, done)) => {
                 self.on_job_done(cx, number as usize, &done);
                 // Checking all quorums after every job would take quadratic time.
                 if matches!(self.phase, BatchPhase::Replicating) && self.open_jobs > 0 {
-                    return self.wait();
+                    return self.wait_for_next_timeout();
                 }
             }
             Input::Notice(notice) => {
                 if let BatchPhase::CheckingAbsence(lookup, _) = &mut self.phase
-                    && lookup.on_notice(cx, notice)
+                    && lookup.on_store_result(cx, notice)
                 {
                     // `create_versions` checks this node's own result, just before it writes.
-                    self.lookups.record(cx.cluster.me, ());
+                    self.lookups.record_response(cx.cluster.me, ());
                     for entry in &mut self.entries {
                         entry.acks.push(cx.cluster.me);
                     }
@@ -490,18 +490,20 @@ impl Operation for WriteBatchOp {
         self.advance(cx)
     }
 
-    fn wait(&self) -> Flow {
+    fn wait_for_next_timeout(&self) -> Flow {
         let until = self
             .stragglers_until
             .map_or(self.deadline, |until| until.min(self.deadline));
         match self.phase {
             BatchPhase::CheckingAbsence(_, stale_at) => Flow::WaitUntil(until.min(stale_at)),
-            BatchPhase::CreatingVersions(_) | BatchPhase::Replicating => self.copies.wait(until),
+            BatchPhase::CreatingVersions(_) | BatchPhase::Replicating => {
+                self.copies.wait_for_next_timeout(until)
+            }
         }
     }
 
-    fn tags(&self) -> OpTags {
-        OpTags::cancellable(self.origin)
+    fn operation_flags(&self) -> OperationFlags {
+        OperationFlags::cancellable_by(self.origin)
     }
 }
 

@@ -13,7 +13,7 @@ use super::scan::ScanBounds;
 /// Key in [`Table::Meta`] that marks a loss of data. The store sets it as soon as it notices the
 /// loss, so that a crash cannot hide it. Delete it in the batch that stores the node's new
 /// identity.
-pub const DATA_LOSS_KEY: &[u8] = b"\0amnesia";
+pub const DATA_LOSS_MARKER_KEY: &[u8] = b"\0amnesia";
 
 /// Maximum length of a key in bytes. The limits of the engines are higher.
 pub const KEY_BYTES_MAX: usize = 32 * 1024;
@@ -27,7 +27,7 @@ pub struct IoId(pub u64);
 
 /// The key in [`Table::Trees`] of the *seal*: an entry which declares that the stored Merkle leaf
 /// hashes match the records. Without the seal, a starting node ignores the table.
-pub const MERKLE_SEAL_KEY: &[u8] = &[0];
+pub const MERKLE_VALID_MARKER_KEY: &[u8] = &[0];
 
 /// An ordered map with its own keys. A batch can write to several tables atomically.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -48,7 +48,7 @@ pub enum Table {
     Index = 6,
     /// The logs of [feeds](super::feed), written in the same batches as the records.
     Feed = 7,
-    /// The records [due for expiry or GC](super::due_work), written in the same batches as the records.
+    /// The records [due for expiry or GC](super::expiry_gc_schedule), written in the same batches as the records.
     DueWork = 8,
 }
 
@@ -71,7 +71,7 @@ impl Table {
     }
 
     /// True if the node computes the table's rows from its records.
-    pub const fn is_derived(self) -> bool {
+    pub const fn is_derived_from_records(self) -> bool {
         match self {
             Self::Trees | Self::Index | Self::Feed | Self::DueWork => true,
             Self::Objects | Self::Meta | Self::Hints | Self::Chunks => false,
@@ -102,7 +102,7 @@ pub enum Write {
 
 impl Write {
     /// Returns a put into the `Meta` table, which holds the node's own state.
-    pub(crate) const fn meta(key: &'static [u8], value: Bytes) -> Self {
+    pub(crate) const fn put_meta(key: &'static [u8], value: Bytes) -> Self {
         Self::Put {
             table: Table::Meta,
             key: Bytes::from_static(key),
@@ -125,7 +125,7 @@ impl Write {
     }
 
     /// Size of key and value in bytes.
-    pub fn bytes(&self) -> usize {
+    pub fn size_bytes(&self) -> usize {
         match self {
             Self::Put { key, value, .. } => key.len() + value.len(),
             Self::Delete { key, .. } => key.len(),
@@ -195,11 +195,11 @@ impl Command {
     }
 
     /// Size of keys and values in bytes.
-    pub fn bytes(&self) -> usize {
+    pub fn size_bytes(&self) -> usize {
         match self {
             Self::Read { key, .. } => key.len(),
             Self::ReadMany { keys, .. } => keys.iter().map(|(_, key)| key.len()).sum(),
-            Self::Write { writes, .. } => writes.iter().map(Write::bytes).sum(),
+            Self::Write { writes, .. } => writes.iter().map(Write::size_bytes).sum(),
             Self::Scan { bounds, .. } => bounds.start.len() + bounds.end.len(),
         }
     }

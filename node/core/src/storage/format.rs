@@ -27,7 +27,7 @@ use quorate_wire::ContentType;
 use smallvec::SmallVec;
 
 pub use self::strong::AcceptorState;
-use super::chunks::{self, FLAG_CHUNKS, HEADER_BYTES, MAGIC, RecordLayout};
+use super::record_chunks::{self, FLAG_CHUNKS, HEADER_BYTES, MAGIC, RecordLayout};
 use crate::model::{
     key::RecordKey,
     versions::{
@@ -41,12 +41,12 @@ use crate::model::{
 /// The format version that this release writes.
 pub const RECORD_VERSION: u8 = 2;
 
-const FLAG_SUSPECT: u8 = 1;
+const FLAG_MAY_LACK_WRITES: u8 = 1;
 /// Flag bit: the record has dropped old ids from its list of recent operations. The body then includes
 /// the time up to which ids were dropped.
 const FLAG_DEDUP_HORIZON: u8 = 2;
 /// Flag bit: the record's body ends with the replica's Paxos [`AcceptorState`].
-const FLAG_VOTE: u8 = 4;
+const FLAG_PAXOS_VOTE: u8 = 4;
 /// The bytes are a delta, and the body ends with its base.
 const FLAG_DELTA: u8 = 8;
 /// Three bits of the flags byte hold the record's mode.
@@ -63,7 +63,7 @@ const HAS_EXPIRY: u8 = 2;
 /// The version's value is the next chunk.
 const HAS_CHUNK: u8 = 4;
 const HAS_CONTENT_TYPE: u8 = 8;
-const HAS_RENEWAL: u8 = 16;
+const HAS_TTL_RENEWAL: u8 = 16;
 
 /// From this size, a value with siblings is stored as a chunk, because it will probably survive a write.
 const SIBLING_CHUNK_BYTES_MIN: usize = 512;
@@ -73,10 +73,10 @@ const CHUNK_BYTES_MIN: usize = 32 << 10;
 /// Minimum encoded size of a version without its value, in bytes.
 const SIBLING_BYTES_MIN: usize = 36;
 /// Typical encoded size of a version without its value, in bytes.
-const SIBLING_BYTES: usize = 33 + 2 + 2 + 6 + 6 + 3;
+const SIBLING_BYTES_TYPICAL: usize = 33 + 2 + 2 + 6 + 6 + 3;
 /// Minimum and typical encoded size, in bytes, of an entry in a record's list of recent operations.
 const RECENT_OP_BYTES_MIN: usize = OpHash::BYTES + 4 + 1;
-const RECENT_OP_BYTES: usize = OpHash::BYTES + 4 + 2;
+const RECENT_OP_BYTES_TYPICAL: usize = OpHash::BYTES + 4 + 2;
 /// A delta is sent only if it saves this many bytes, and a fifth of the record. Otherwise the second
 /// encoding, and the risk of a missing base, cost more than it gains.
 const DELTA_SAVINGS_MIN: usize = 128;
@@ -97,7 +97,7 @@ pub struct Record {
 impl Record {
     /// True if this replica has promised a Paxos round above its state's, so a proposer is about to replace
     /// that state. Deleting the record would lose the promise.
-    pub(crate) fn has_pending_promise(&self) -> bool {
+    pub(crate) fn has_pending_paxos_promise(&self) -> bool {
         let round = self.version_set.ballot().map(|ballot| ballot.round);
         self.vote.is_some_and(|vote| round < Some(vote.promised))
     }
@@ -105,7 +105,7 @@ impl Record {
     /// Wraps a key's state in a record to send to other replicas: not marked as possibly incomplete
     /// (`suspect`), and without a Paxos vote.
     #[must_use]
-    pub const fn of(version_set: VersionSet) -> Self {
+    pub const fn from_version_set(version_set: VersionSet) -> Self {
         Self {
             version_set,
             suspect: false,
@@ -140,7 +140,7 @@ impl From<Malformed> for CorruptRecord {
 /// Encodes a record. The checksum binds it to its bucket and key.
 #[must_use]
 pub fn encode(key: &RecordKey, record: &Record) -> Bytes {
-    encode_with_base(key, record, &VersionVector::new()).bytes
+    encode_record_or_delta(key, record, &VersionVector::new()).bytes
 }
 
 /// Encodes a delta. Returns `None` if it saves too little compared to the full record of `record_bytes`
@@ -148,10 +148,10 @@ pub fn encode(key: &RecordKey, record: &Record) -> Bytes {
 #[must_use]
 pub fn encode_delta(key: &RecordKey, delta: Delta, record_bytes: usize) -> Option<Bytes> {
     let Delta { base, partial } = delta;
-    let bytes = estimated_size(&partial) + codec::vector_bytes(&base);
+    let bytes = estimated_size(&partial) + codec::estimated_vector_size(&base);
     let is_worth =
         !base.is_empty() && bytes + DELTA_SAVINGS_MIN.max(record_bytes / 5) <= record_bytes;
-    is_worth.then(|| encode_with_base(key, &Record::of(partial), &base).bytes)
+    is_worth.then(|| encode_record_or_delta(key, &Record::from_version_set(partial), &base).bytes)
 }
 
 /// True if the header says that the bytes are a delta. Checks nothing else.
@@ -161,8 +161,8 @@ pub fn is_delta(bytes: &[u8]) -> bool {
 }
 
 /// Encodes a record again without its Paxos vote. Returns `None` if it has no vote, or is corrupt.
-pub(crate) fn without_vote(store_key: &Bytes, bytes: &Bytes) -> Option<Bytes> {
-    bytes.get(2).filter(|flags| *flags & FLAG_VOTE != 0)?;
+pub(crate) fn strip_paxos_vote(store_key: &Bytes, bytes: &Bytes) -> Option<Bytes> {
+    bytes.get(2).filter(|flags| *flags & FLAG_PAXOS_VOTE != 0)?;
     let key = RecordKey::parse(store_key)?;
     let mut record = decode(&key, bytes).ok()?;
     record.vote = None;
@@ -171,15 +171,15 @@ pub(crate) fn without_vote(store_key: &Bytes, bytes: &Bytes) -> Option<Bytes> {
 
 /// Encodes a record like [`encode`], and replaces its values and its segment of operation ids by slices of
 /// the result. Otherwise each would keep alive the buffer of the request or older record that it came from.
-pub(crate) fn encode_reusing_buffer(key: &RecordKey, record: &mut Record) -> Bytes {
+pub(crate) fn encode_and_share_buffer(key: &RecordKey, record: &mut Record) -> Bytes {
     let EncodedRecord {
         bytes,
-        head_bytes: head,
-        version_ends: ends,
-    } = encode_with_base(key, record, &VersionVector::new());
+        head_bytes,
+        version_ends,
+    } = encode_record_or_delta(key, record, &VersionVector::new());
     let siblings = record.version_set.siblings().len();
-    let mut next_chunk = head;
-    for (value, end) in record.version_set.values_mut().zip(ends) {
+    let mut next_chunk = head_bytes;
+    for (value, end) in record.version_set.values_mut().zip(version_ends) {
         match value {
             Some(value) if is_stored_as_chunk(value, siblings) => {
                 next_chunk += value.len();
@@ -189,9 +189,9 @@ pub(crate) fn encode_reusing_buffer(key: &RecordKey, record: &mut Record) -> Byt
             None => {}
         }
     }
-    if state_with_op_segment(record.version_set.mode()).is_none() {
+    if strong_state_of(record.version_set.mode()).is_none() {
         let recent = record.version_set.recent_ops_mut();
-        recent.reuse_buffer(bytes.slice(next_chunk..));
+        recent.share_segment_buffer(bytes.slice(next_chunk..));
     }
     bytes
 }
@@ -218,11 +218,11 @@ const fn is_stored_as_chunk(value: &Bytes, siblings: usize) -> bool {
 fn chunks_of(version_set: &VersionSet) -> SmallVec<[Bytes; 2]> {
     let siblings = version_set.siblings();
     let count = siblings.len();
-    let stored = siblings.filter(|_| !version_set.rules().computes_version());
+    let stored = siblings.filter(|_| !version_set.rules().has_derived_sibling());
     let values = stored.filter_map(|(_, sibling)| sibling.value.as_ref());
-    let segment = match state_with_op_segment(version_set.mode()) {
+    let segment = match strong_state_of(version_set.mode()) {
         Some(state) => strong::encode_op_segment(state),
-        None => version_set.recent_ops().parts().0.clone(),
+        None => version_set.recent_ops().segment_and_tail().0.clone(),
     };
     let large = values
         .filter(|value| is_stored_as_chunk(value, count))
@@ -233,49 +233,58 @@ fn chunks_of(version_set: &VersionSet) -> SmallVec<[Bytes; 2]> {
 }
 
 /// Encodes a record. `base` is empty unless the record is a delta.
-fn encode_with_base(key: &RecordKey, record: &Record, base: &VersionVector) -> EncodedRecord {
+fn encode_record_or_delta(key: &RecordKey, record: &Record, base: &VersionVector) -> EncodedRecord {
     let version_set = &record.version_set;
     let chunks = chunks_of(version_set);
-    let mut out = BytesMut::with_capacity(estimated_size(version_set) + codec::vector_bytes(base));
+    let mut out =
+        BytesMut::with_capacity(estimated_size(version_set) + codec::estimated_vector_size(base));
     out.put_u8(MAGIC);
     out.put_u8(RECORD_VERSION);
-    let suspect = if record.suspect { FLAG_SUSPECT } else { 0 };
+    let suspect = if record.suspect {
+        FLAG_MAY_LACK_WRITES
+    } else {
+        0
+    };
     let horizon = if version_set.dedup_horizon_ms() == 0 {
         0
     } else {
         FLAG_DEDUP_HORIZON
     };
 
-    let vote = if record.vote.is_some() { FLAG_VOTE } else { 0 };
+    let vote = if record.vote.is_some() {
+        FLAG_PAXOS_VOTE
+    } else {
+        0
+    };
     // Placeholders: the flags and the checksum are known only after the body is encoded.
     out.put_u8(0);
     out.put_u32_le(0);
     if !chunks.is_empty() {
-        chunks::put_chunk_list(&mut out, &chunks);
+        record_chunks::put_chunk_list(&mut out, &chunks);
     }
     let nothing = VersionSet::new();
-    let versions = if version_set.rules().computes_version() {
+    let versions = if version_set.rules().has_derived_sibling() {
         &nothing
     } else {
         version_set
     };
-    let vector = if version_set.rules().computes_vector() {
+    let vector = if version_set.rules().has_derived_version_vector() {
         nothing.version_vector()
     } else {
         version_set.version_vector()
     };
     codec::put_version_vector(&mut out, vector);
     codec::put_count(&mut out, versions.siblings().len());
-    let mut ends = SmallVec::new();
+    let mut version_ends = SmallVec::new();
     for (dot, sibling) in versions.siblings() {
         put_sibling(&mut out, version_set, dot, sibling);
-        ends.push(out.len());
+        version_ends.push(out.len());
     }
-    put_recent_ops(&mut out, version_set.recent_ops().parts().1);
+    put_recent_ops(&mut out, version_set.recent_ops().segment_and_tail().1);
     if horizon != 0 {
         codec::put_varint(&mut out, version_set.dedup_horizon_ms());
     }
-    let mode = put_mode(&mut out, version_set.mode(), vector);
+    let mode = put_mode_state(&mut out, version_set.mode(), vector);
     out[2] = mode | suspect | horizon | vote;
     if let Some(vote) = record.vote {
         strong::put_vote(&mut out, vote);
@@ -284,18 +293,18 @@ fn encode_with_base(key: &RecordKey, record: &Record, base: &VersionVector) -> E
         out[2] |= FLAG_DELTA;
         codec::put_version_vector(&mut out, base);
     }
-    let head = out.len();
+    let head_bytes = out.len();
     if !chunks.is_empty() {
         out[2] |= FLAG_CHUNKS;
-        chunks::append(&mut out, &chunks);
+        record_chunks::append_chunks(&mut out, &chunks);
     }
-    let crc = checksum(key, &out[..head]);
+    let crc = checksum(key, &out[..head_bytes]);
     out[3..HEADER_BYTES].copy_from_slice(&crc.to_le_bytes());
     let bytes = out.freeze();
     EncodedRecord {
         bytes,
-        head_bytes: head,
-        version_ends: ends,
+        head_bytes,
+        version_ends,
     }
 }
 
@@ -312,7 +321,9 @@ fn estimated_size(version_set: &VersionSet) -> usize {
     };
     let values: usize = version_set
         .siblings()
-        .map(|(_, sibling)| SIBLING_BYTES + listed(sibling.value.as_ref().map_or(0, Bytes::len)))
+        .map(|(_, sibling)| {
+            SIBLING_BYTES_TYPICAL + listed(sibling.value.as_ref().map_or(0, Bytes::len))
+        })
         .sum();
     let types = version_set
         .siblings()
@@ -323,24 +334,29 @@ fn estimated_size(version_set: &VersionSet) -> usize {
     } else {
         6
     };
-    let (segment, tail) = version_set.recent_ops().parts();
+    let (segment, tail) = version_set.recent_ops().segment_and_tail();
     let segment = if segment.is_empty() {
         0
     } else {
         segment.len() + 16
     };
-    let recent = segment + tail.len() * RECENT_OP_BYTES + 8 + horizon;
+    let recent = segment + tail.len() * RECENT_OP_BYTES_TYPICAL + 8 + horizon;
     let mode = 8 + match version_set.mode() {
         ModeState::Siblings | ModeState::Lww { .. } => 0,
         ModeState::Strong { state, .. } => strong::estimated_size(state),
         ModeState::Counter(state) => counter::estimated_size(state),
         ModeState::Document(state) => document::estimated_overhead(state),
     };
-    HEADER_BYTES + codec::vector_bytes(version_set.version_vector()) + 2 + values + recent + mode
+    HEADER_BYTES
+        + codec::estimated_vector_size(version_set.version_vector())
+        + 2
+        + values
+        + recent
+        + mode
 }
 
 /// Returns a strong key's state, which supplies the record's segment of operation ids. `None` otherwise.
-fn state_with_op_segment(mode: &ModeState) -> Option<&StrongState> {
+fn strong_state_of(mode: &ModeState) -> Option<&StrongState> {
     match mode {
         ModeState::Siblings
         | ModeState::Lww { .. }
@@ -351,7 +367,7 @@ fn state_with_op_segment(mode: &ModeState) -> Option<&StrongState> {
 }
 
 /// Appends the state specific to the record's mode, and returns the mode's bits for the flags byte.
-fn put_mode(out: &mut BytesMut, mode: &ModeState, vector: &VersionVector) -> u8 {
+fn put_mode_state(out: &mut BytesMut, mode: &ModeState, vector: &VersionVector) -> u8 {
     match mode {
         ModeState::Siblings => MODE_SIBLINGS,
         ModeState::Lww { timestamp } => {
@@ -364,11 +380,11 @@ fn put_mode(out: &mut BytesMut, mode: &ModeState, vector: &VersionVector) -> u8 
             MODE_STRONG
         }
         ModeState::Counter(state) => {
-            counter::put(out, state);
+            counter::put_counter(out, state);
             MODE_COUNTER
         }
         ModeState::Document(state) => {
-            document::put(out, state, vector);
+            document::put_document(out, state, vector);
             state
                 .omitted
                 .map_or(MODE_DOCUMENT, |_| MODE_PARTIAL_DOCUMENT)
@@ -376,14 +392,14 @@ fn put_mode(out: &mut BytesMut, mode: &ModeState, vector: &VersionVector) -> u8 
     }
 }
 
-fn read_mode(
+fn read_mode_state(
     reader: &mut Reader<'_>,
     code: u8,
     segment: &mut Bytes,
     record: &Bytes,
     vector: &VersionVector,
 ) -> Result<ModeState, Malformed> {
-    let mut timestamp = || Ok(HlcTimestamp::new(u64::from_le_bytes(reader.array()?)));
+    let mut timestamp = || Ok(HlcTimestamp::new(u64::from_le_bytes(reader.read_array()?)));
     Ok(match code {
         MODE_SIBLINGS => ModeState::Siblings,
         MODE_LWW => ModeState::Lww {
@@ -393,10 +409,10 @@ fn read_mode(
             round: timestamp()?,
             state: Box::new(strong::read_strong(reader, &std::mem::take(segment))?),
         },
-        MODE_COUNTER => ModeState::Counter(Box::new(counter::read(reader)?)),
+        MODE_COUNTER => ModeState::Counter(Box::new(counter::read_counter(reader)?)),
         MODE_DOCUMENT | MODE_PARTIAL_DOCUMENT => {
             let is_partial = code == MODE_PARTIAL_DOCUMENT;
-            ModeState::Document(document::read(reader, record, vector, is_partial)?.into())
+            ModeState::Document(document::read_document(reader, record, vector, is_partial)?.into())
         }
         _ => return Err(Malformed),
     })
@@ -405,7 +421,7 @@ fn read_mode(
 fn put_sibling(out: &mut BytesMut, version_set: &VersionSet, dot: Dot, sibling: &Sibling) {
     let index = version_set
         .version_vector()
-        .position(dot.actor)
+        .search_actor(dot.actor)
         .expect("a version set's version vector covers its versions");
     codec::put_count(out, index);
     codec::put_varint(out, dot.n);
@@ -426,7 +442,7 @@ fn put_sibling(out: &mut BytesMut, version_set: &VersionSet, dot: Dot, sibling: 
     let renewed = if sibling.renewed_at_ms == 0 {
         0
     } else {
-        HAS_RENEWAL
+        HAS_TTL_RENEWAL
     };
 
     out.put_u8(value | expiry | typed | renewed);
@@ -479,7 +495,7 @@ fn checksum(key: &RecordKey, bytes: &[u8]) -> u32 {
 ///
 /// If the bytes are not exactly what [`encode`] produces for this bucket and key.
 pub fn decode(key: &RecordKey, bytes: &Bytes) -> Result<Record, CorruptRecord> {
-    let (record, base) = decode_with_base(key, bytes)?;
+    let (record, base) = decode_record_or_delta(key, bytes)?;
     base.is_empty()
         .then_some(record)
         .ok_or(CorruptRecord::Malformed)
@@ -502,7 +518,7 @@ fn verify_checksums(key: &RecordKey, bytes: &[u8]) -> Result<(u8, RecordLayout),
     if version != RECORD_VERSION {
         return Err(CorruptRecord::UnknownVersion(version));
     }
-    let layout = RecordLayout::read(bytes).map_err(|Malformed| CorruptRecord::Checksum)?;
+    let layout = RecordLayout::parse(bytes).map_err(|Malformed| CorruptRecord::Checksum)?;
     let head = &bytes[..layout.body.end];
     if u32::from_le_bytes(crc) != checksum(key, head) || !layout.has_intact_chunks(bytes) {
         return Err(CorruptRecord::Checksum);
@@ -515,7 +531,7 @@ fn verify_checksums(key: &RecordKey, bytes: &[u8]) -> Result<(u8, RecordLayout),
 /// # Errors
 ///
 /// If the bytes are not what [`encode`] or [`encode_delta`] produces for this bucket and key.
-pub fn decode_with_base(
+pub fn decode_record_or_delta(
     key: &RecordKey,
     bytes: &Bytes,
 ) -> Result<(Record, VersionVector), CorruptRecord> {
@@ -535,8 +551,8 @@ pub fn decode_with_base(
             .filter(|at| *at != 0)
             .ok_or(Malformed)?,
     };
-    let mode = read_mode(&mut reader, flags & MODE_MASK, &mut segment, bytes, &vector)?;
-    let has_vote = flags & FLAG_VOTE != 0;
+    let mode = read_mode_state(&mut reader, flags & MODE_MASK, &mut segment, bytes, &vector)?;
+    let has_vote = flags & FLAG_PAXOS_VOTE != 0;
     let vote = has_vote
         .then(|| strong::read_vote(&mut reader))
         .transpose()?;
@@ -555,7 +571,7 @@ pub fn decode_with_base(
         .ok_or(Malformed)?;
     let record = Record {
         version_set,
-        suspect: flags & FLAG_SUSPECT != 0,
+        suspect: flags & FLAG_MAY_LACK_WRITES != 0,
         vote,
     };
     Ok((record, base))
@@ -567,22 +583,22 @@ fn read_siblings(
     bytes: &Bytes,
     chunks: &mut impl Iterator<Item = Bytes>,
 ) -> Result<Vec<(Dot, Sibling)>, Malformed> {
-    let count = reader.count(SIBLING_BYTES_MIN)?;
+    let count = reader.read_count(SIBLING_BYTES_MIN)?;
     let mut siblings = Vec::with_capacity(count);
     for _ in 0..count {
         let index = usize::try_from(reader.varint()?).map_err(|_| Malformed)?;
         let (actor, _): (Actor, u64) = *vector.entries().get(index).ok_or(Malformed)?;
         let n = reader.varint()?;
-        let flags = reader.byte()?;
+        let flags = reader.read_byte()?;
         let op = OpId {
-            principal: u64::from_le_bytes(reader.array()?),
-            id: u128::from_le_bytes(reader.array()?),
+            principal: u64::from_le_bytes(reader.read_array()?),
+            id: u128::from_le_bytes(reader.read_array()?),
         };
-        let request_hash = u64::from_le_bytes(reader.array()?);
+        let request_hash = u64::from_le_bytes(reader.read_array()?);
         let written_at_ms = reader.varint()?;
         let has_expiry = flags & HAS_EXPIRY != 0;
         let expires_at_ms = has_expiry.then(|| reader.varint()).transpose()?;
-        let renewed_at_ms = match flags & HAS_RENEWAL {
+        let renewed_at_ms = match flags & HAS_TTL_RENEWAL {
             0 => 0,
             _ => Some(reader.varint()?)
                 .filter(|at| *at != 0)
@@ -591,11 +607,11 @@ fn read_siblings(
         let is_typed = flags & HAS_CONTENT_TYPE != 0;
         let content_type = is_typed.then(|| read_content_type(reader)).transpose()?;
 
-        let value = match flags & !(HAS_EXPIRY | HAS_CONTENT_TYPE | HAS_RENEWAL) {
+        let value = match flags & !(HAS_EXPIRY | HAS_CONTENT_TYPE | HAS_TTL_RENEWAL) {
             0 => None,
             HAS_VALUE => {
-                let length = reader.count(1)?;
-                Some(bytes.slice_ref(reader.slice(length)?))
+                let length = reader.read_count(1)?;
+                Some(bytes.slice_ref(reader.read_slice(length)?))
             }
             HAS_CHUNK => Some(chunks.next().ok_or(Malformed)?),
             _ => return Err(Malformed),
@@ -622,13 +638,13 @@ fn read_siblings(
 }
 
 fn read_content_type(reader: &mut Reader<'_>) -> Result<ContentType, Malformed> {
-    let length = reader.count(1)?;
-    let text = str::from_utf8(reader.slice(length)?).map_err(|_| Malformed)?;
+    let length = reader.read_count(1)?;
+    let text = str::from_utf8(reader.read_slice(length)?).map_err(|_| Malformed)?;
     text.parse().map_err(|_| Malformed)
 }
 
 fn read_recent_ops(reader: &mut Reader<'_>) -> Result<Vec<RecentOp>, Malformed> {
-    let count = reader.count(RECENT_OP_BYTES_MIN)?;
+    let count = reader.read_count(RECENT_OP_BYTES_MIN)?;
     if count == 0 {
         return Ok(Vec::new());
     }
@@ -636,8 +652,8 @@ fn read_recent_ops(reader: &mut Reader<'_>) -> Result<Vec<RecentOp>, Malformed> 
     let newest = reader.varint()?;
     let mut found_newest = false;
     for _ in 0..count {
-        let op = OpHash::from_bytes(reader.array()?);
-        let request_hash = u32::from_le_bytes(reader.array()?);
+        let op = OpHash::from_bytes(reader.read_array()?);
+        let request_hash = u32::from_le_bytes(reader.read_array()?);
         let age = reader.varint()?;
         found_newest |= age == 0;
         recent.push(RecentOp {

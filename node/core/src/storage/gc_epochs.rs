@@ -9,13 +9,13 @@ use quorate_ring::{RingDecodeError, RingEpoch};
 
 use crate::{
     model::gc_epoch::GcEpoch,
-    storage::metadata::{BadMetadata, MetadataFormat},
+    storage::metadata_framing::{BadMetadata, MetadataFormat},
 };
 
 /// The key in [`Table::Meta`](crate::storage::Table::Meta) that stores the GC epochs.
 pub(crate) const META_GC_EPOCHS_KEY: &[u8] = b"generations";
 
-const SLOTS: usize = 256;
+const TOKEN_SLOT_COUNT: usize = 256;
 const FORMAT: MetadataFormat = MetadataFormat {
     magic: *b"QGEN",
     version: 1,
@@ -23,7 +23,7 @@ const FORMAT: MetadataFormat = MetadataFormat {
 
 /// Returns the token's slot: one of 256 equal token ranges, in which tombstones are purged separately.
 #[must_use]
-pub const fn slot_of(token: u64) -> u8 {
+pub const fn slot_of_token(token: u64) -> u8 {
     token.to_be_bytes()[0]
 }
 
@@ -45,8 +45,8 @@ pub(crate) struct GcEpochs {
 impl Default for GcEpochs {
     fn default() -> Self {
         Self {
-            durable: vec![GcEpoch::ZERO; SLOTS],
-            pending: vec![GcEpoch::ZERO; SLOTS],
+            durable: vec![GcEpoch::ZERO; TOKEN_SLOT_COUNT],
+            pending: vec![GcEpoch::ZERO; TOKEN_SLOT_COUNT],
             left_ring_at: 0,
             rejected_slots: LiteMap::new(),
         }
@@ -54,7 +54,7 @@ impl Default for GcEpochs {
 }
 
 impl GcEpochs {
-    pub(crate) fn of_slot(&self, slot: u8) -> GcEpoch {
+    pub(crate) fn epoch_of_slot(&self, slot: u8) -> GcEpoch {
         self.durable[usize::from(slot)]
     }
 
@@ -71,7 +71,7 @@ impl GcEpochs {
 
     /// Returns the first ring epoch after this node left the ring. Returns epoch 0 if the node is in the
     /// ring, or has no old data.
-    pub(crate) const fn left_at(&self) -> RingEpoch {
+    pub(crate) const fn left_ring_at_epoch(&self) -> RingEpoch {
         RingEpoch::new(self.left_ring_at)
     }
 
@@ -83,7 +83,7 @@ impl GcEpochs {
 
     /// Records that tombstones were purged in `slot` since this node left the ring. Other nodes therefore
     /// reject its old records in that slot.
-    pub(crate) fn mark_slot_rejected(&mut self, slot: u8, gc_epoch: GcEpoch) {
+    pub(crate) fn mark_slot_data_stale(&mut self, slot: u8, gc_epoch: GcEpoch) {
         let reported = self.rejected_slots.entry(slot).or_default();
         *reported = gc_epoch.max(*reported);
     }
@@ -93,24 +93,24 @@ impl GcEpochs {
     /// reported.
     pub(crate) fn epoch_for_requests(&self, slot: u8) -> GcEpoch {
         let reported = self.rejected_slots.get(&slot).copied().unwrap_or_default();
-        self.of_slot(slot).max(reported)
+        self.epoch_of_slot(slot).max(reported)
     }
 
     /// True if other nodes reject this node's old records in `slot`, because they have purged tombstones
     /// there since this node left the ring.
-    pub(crate) fn is_slot_rejected(&self, slot: u8) -> bool {
+    pub(crate) fn is_slot_data_stale(&self, slot: u8) -> bool {
         self.rejected_slots.contains_key(&slot)
     }
 
     /// True if this node may adopt another node's GC epoch. It may if it has not
     /// left the ring, or if no tombstones were purged since it left.
-    pub(crate) const fn may_adopt(&self, gc_epoch: GcEpoch) -> bool {
+    pub(crate) const fn may_adopt_peer_epoch(&self, gc_epoch: GcEpoch) -> bool {
         self.left_ring_at == 0 || gc_epoch.last_gc_ring_epoch().get() < self.left_ring_at
     }
 
     /// Prepares to raise the GC epoch of `slot` to `gc_epoch`. Returns all GC epochs, encoded. The caller
     /// must store them durably before it calls `raise`.
-    pub(crate) fn prepare_raise(&mut self, slot: u8, gc_epoch: GcEpoch) -> Bytes {
+    pub(crate) fn prepare_epoch_raise(&mut self, slot: u8, gc_epoch: GcEpoch) -> Bytes {
         let pending = &mut self.pending[usize::from(slot)];
         *pending = gc_epoch.max(*pending);
         self.to_bytes()
@@ -120,7 +120,7 @@ impl GcEpochs {
     /// ring epoch. Returns the encoded GC epochs, which the caller must store durably before `raise_all`.
     pub(crate) fn prepare_raise_all(&mut self, epoch: RingEpoch) -> Bytes {
         for pending in &mut self.pending {
-            *pending = pending.after_suspension(epoch).max(*pending);
+            *pending = pending.after_member_suspension(epoch).max(*pending);
         }
         self.to_bytes()
     }
@@ -129,7 +129,12 @@ impl GcEpochs {
     /// Returns the slots whose GC epoch has risen.
     pub(crate) fn raise_all(&mut self, epoch: RingEpoch) -> Vec<u8> {
         let mut slots: Vec<u8> = (0..=u8::MAX).collect();
-        slots.retain(|slot| self.raise(*slot, self.of_slot(*slot).after_suspension(epoch)));
+        slots.retain(|slot| {
+            self.raise(
+                *slot,
+                self.epoch_of_slot(*slot).after_member_suspension(epoch),
+            )
+        });
         slots
     }
 
@@ -162,7 +167,7 @@ impl GcEpochs {
             BadMetadata::Corrupt => RingDecodeError::Corrupt,
             BadMetadata::NewerVersion(version) => RingDecodeError::UnsupportedFormat(version),
         })?;
-        if body.len() != 8 * (1 + SLOTS) {
+        if body.len() != 8 * (1 + TOKEN_SLOT_COUNT) {
             return Err(RingDecodeError::Corrupt);
         }
         let numbers = body.as_chunks::<8>().0.iter();
@@ -185,13 +190,22 @@ mod tests {
     #[test]
     fn gc_epoch_takes_effect_only_when_durable() {
         let mut gc_epochs = GcEpochs::default();
-        let record = gc_epochs.prepare_raise(7, GcEpoch::new(5));
-        assert_eq!(gc_epochs.of_slot(7).get(), 0);
-        assert_eq!(GcEpochs::from_bytes(&record).unwrap().of_slot(7).get(), 5);
+        let record = gc_epochs.prepare_epoch_raise(7, GcEpoch::new(5));
+        assert_eq!(gc_epochs.epoch_of_slot(7).get(), 0);
+        assert_eq!(
+            GcEpochs::from_bytes(&record)
+                .unwrap()
+                .epoch_of_slot(7)
+                .get(),
+            5
+        );
         assert!(gc_epochs.raise(7, GcEpoch::new(5)));
         assert!(!gc_epochs.raise(7, GcEpoch::new(4)));
         assert_eq!(
-            (gc_epochs.of_slot(7).get(), gc_epochs.of_slot(8).get()),
+            (
+                gc_epochs.epoch_of_slot(7).get(),
+                gc_epochs.epoch_of_slot(8).get()
+            ),
             (5, 0)
         );
     }
@@ -199,21 +213,30 @@ mod tests {
     #[test]
     fn stored_gc_epochs_include_all_pending_raises() {
         let mut gc_epochs = GcEpochs::default();
-        gc_epochs.prepare_raise(7, GcEpoch::new(5));
-        let record = gc_epochs.prepare_raise(8, GcEpoch::new(3));
+        gc_epochs.prepare_epoch_raise(7, GcEpoch::new(5));
+        let record = gc_epochs.prepare_epoch_raise(8, GcEpoch::new(3));
         let read = GcEpochs::from_bytes(&record).unwrap();
-        assert_eq!((read.of_slot(7).get(), read.of_slot(8).get()), (5, 3));
+        assert_eq!(
+            (read.epoch_of_slot(7).get(), read.epoch_of_slot(8).get()),
+            (5, 3)
+        );
     }
 
     #[test]
     fn raise_all_advances_every_slot_once() {
         let mut gc_epochs = GcEpochs::default();
         let high = GcEpoch::ZERO.next(RingEpoch::new(9));
-        gc_epochs.prepare_raise(7, high);
+        gc_epochs.prepare_epoch_raise(7, high);
         let record = gc_epochs.prepare_raise_all(RingEpoch::new(4));
         let read = GcEpochs::from_bytes(&record).unwrap();
-        assert_eq!((read.of_slot(7), read.of_slot(8).get()), (high, 4 << 32));
-        assert_eq!(gc_epochs.raise_all(RingEpoch::new(4)).len(), SLOTS);
+        assert_eq!(
+            (read.epoch_of_slot(7), read.epoch_of_slot(8).get()),
+            (high, 4 << 32)
+        );
+        assert_eq!(
+            gc_epochs.raise_all(RingEpoch::new(4)).len(),
+            TOKEN_SLOT_COUNT
+        );
         assert!(gc_epochs.raise_all(RingEpoch::new(4)).is_empty());
     }
 
@@ -230,10 +253,10 @@ mod tests {
         let mut gc_epochs = GcEpochs::default();
         let before = GcEpoch::new(7).next(RingEpoch::new(2));
         let since = GcEpoch::new(7).next(RingEpoch::new(3));
-        assert!(gc_epochs.may_adopt(since));
+        assert!(gc_epochs.may_adopt_peer_epoch(since));
         gc_epochs.mark_left_ring(RingEpoch::new(3));
         gc_epochs.mark_left_ring(RingEpoch::new(9));
-        assert!(gc_epochs.may_adopt(before) && !gc_epochs.may_adopt(since));
+        assert!(gc_epochs.may_adopt_peer_epoch(before) && !gc_epochs.may_adopt_peer_epoch(since));
         // Suspending a member raises the GC epoch too, but the GC epoch must still encode the
         // ring epoch of the last GC round.
         let suspended = |before: GcEpoch| {
@@ -241,24 +264,24 @@ mod tests {
             gc_epochs.raise(7, before);
             gc_epochs.raise_all(RingEpoch::new(5));
             gc_epochs.raise_all(RingEpoch::new(6));
-            gc_epochs.of_slot(7)
+            gc_epochs.epoch_of_slot(7)
         };
-        assert!(gc_epochs.may_adopt(suspended(before)));
-        assert!(!gc_epochs.may_adopt(suspended(since)));
-        gc_epochs.mark_slot_rejected(7, since);
+        assert!(gc_epochs.may_adopt_peer_epoch(suspended(before)));
+        assert!(!gc_epochs.may_adopt_peer_epoch(suspended(since)));
+        gc_epochs.mark_slot_data_stale(7, since);
         assert_eq!(
-            (gc_epochs.of_slot(7), gc_epochs.epoch_for_requests(7)),
+            (gc_epochs.epoch_of_slot(7), gc_epochs.epoch_for_requests(7)),
             (GcEpoch::ZERO, since)
         );
         gc_epochs.clear_left_ring();
-        assert!(gc_epochs.may_adopt(since));
+        assert!(gc_epochs.may_adopt_peer_epoch(since));
     }
 
     #[test]
     fn corrupt_gc_epochs_fail_to_decode() {
         let mut gc_epochs = GcEpochs::default();
         gc_epochs.mark_left_ring(RingEpoch::new(3));
-        let good = gc_epochs.prepare_raise(255, GcEpoch::new(u64::MAX));
+        let good = gc_epochs.prepare_epoch_raise(255, GcEpoch::new(u64::MAX));
         assert!(GcEpochs::from_bytes(&good).unwrap().has_left_ring());
         for at in 0..good.len() {
             let mut bad = good.to_vec();

@@ -30,7 +30,7 @@ impl BadJson {
 }
 
 /// The raw JSON text of a field; `None` if the document has no such field.
-pub type Field<'a> = Result<Option<&'a RawValue>, BadJson>;
+pub type FieldLookup<'a> = Result<Option<&'a RawValue>, BadJson>;
 
 #[cfg(test)]
 thread_local! {
@@ -39,7 +39,7 @@ thread_local! {
 }
 
 /// Returns the field that a pointer names. A value that is not an object has no named fields.
-pub fn field<'a>(document: &'a [u8], pointer: &str) -> Field<'a> {
+pub fn extract_field<'a>(document: &'a [u8], pointer: &str) -> FieldLookup<'a> {
     match extract_fields(document, &[pointer]).swap_remove(0) {
         Err(BadJson::NotAnObject) => Ok(None),
         field @ (Ok(_) | Err(BadJson::Syntax(_))) => field,
@@ -47,7 +47,7 @@ pub fn field<'a>(document: &'a [u8], pointer: &str) -> Field<'a> {
 }
 
 /// Returns one field for each pointer. If an object repeats a name, the last one counts.
-pub(crate) fn extract_fields<'a>(document: &'a [u8], pointers: &[&str]) -> Vec<Field<'a>> {
+pub(crate) fn extract_fields<'a>(document: &'a [u8], pointers: &[&str]) -> Vec<FieldLookup<'a>> {
     match str::from_utf8(document) {
         Ok(json) => resolve_pointers(json, pointers),
         Err(error) => vec![Err(BadJson::new(error)); pointers.len()],
@@ -68,26 +68,26 @@ struct PointerGroup<'a, 'p> {
 }
 
 /// Recurses once for each name of the longest pointer, however deep the document is.
-fn resolve_pointers<'a>(json: &'a str, pointers: &[&str]) -> Vec<Field<'a>> {
+fn resolve_pointers<'a>(json: &'a str, pointers: &[&str]) -> Vec<FieldLookup<'a>> {
     #[cfg(test)]
     PARSED_BYTES.set(PARSED_BYTES.get() + json.len());
     // An empty pointer refers to `json` itself. The loop below overwrites the results of all other pointers.
     let itself = pointers.contains(&"").then(|| serde_json::from_str(json));
     let mut fields = vec![itself.transpose().map_err(BadJson::new); pointers.len()];
-    let mut branches = group_pointers(pointers);
-    if branches.is_empty() {
+    let mut groups = group_pointers(pointers);
+    if groups.is_empty() {
         return fields;
     }
-    let parsed = find_children(json, &mut branches).map_err(BadJson::new);
-    for branch in branches {
-        let found = match parsed.clone().map(|()| branch.child) {
-            Ok(Some(child)) => resolve_pointers(child.get(), &branch.suffixes),
-            Ok(None) if !can_enter(json, &branch) => {
-                vec![Err(BadJson::NotAnObject); branch.result_indexes.len()]
+    let parsed = find_children(json, &mut groups).map_err(BadJson::new);
+    for group in groups {
+        let found = match parsed.clone().map(|()| group.child) {
+            Ok(Some(child)) => resolve_pointers(child.get(), &group.suffixes),
+            Ok(None) if !can_descend_into(json, &group) => {
+                vec![Err(BadJson::NotAnObject); group.result_indexes.len()]
             }
-            nothing @ (Ok(None) | Err(_)) => vec![nothing; branch.result_indexes.len()],
+            nothing @ (Ok(None) | Err(_)) => vec![nothing; group.result_indexes.len()],
         };
-        for (slot, field) in branch.result_indexes.into_iter().zip(found) {
+        for (slot, field) in group.result_indexes.into_iter().zip(found) {
             fields[slot] = field;
         }
     }
@@ -95,46 +95,43 @@ fn resolve_pointers<'a>(json: &'a str, pointers: &[&str]) -> Vec<Field<'a>> {
 }
 
 /// False if the path runs into a non-null scalar, or applies a field name to a non-empty array.
-fn can_enter(json: &str, branch: &PointerGroup<'_, '_>) -> bool {
+fn can_descend_into(json: &str, group: &PointerGroup<'_, '_>) -> bool {
     let json = json.trim();
     match json.strip_prefix('[') {
-        Some(elements) => branch.position.is_some() || elements.trim_start() == "]",
+        Some(elements) => group.position.is_some() || elements.trim_start() == "]",
         None => json.starts_with('{') || json == "null",
     }
 }
 
 /// Groups the pointers by their first name.
 fn group_pointers<'a, 'p>(pointers: &[&'p str]) -> Vec<PointerGroup<'a, 'p>> {
-    let mut branches: Vec<PointerGroup<'a, 'p>> = Vec::new();
+    let mut groups: Vec<PointerGroup<'a, 'p>> = Vec::new();
     for (slot, pointer) in pointers.iter().enumerate() {
         let Some(path) = pointer.strip_prefix('/') else {
             continue;
         };
         let (name, rest) = path.split_at(path.find('/').unwrap_or(path.len()));
         let name = name.replace("~1", "/").replace("~0", "~");
-        let known = branches.iter().position(|branch| branch.name == name);
+        let known = groups.iter().position(|group| group.name == name);
         let at = known.unwrap_or_else(|| {
-            branches.push(PointerGroup {
+            groups.push(PointerGroup {
                 position: name.parse().ok(),
                 name,
                 ..PointerGroup::default()
             });
-            branches.len() - 1
+            groups.len() - 1
         });
-        branches[at].result_indexes.push(slot);
-        branches[at].suffixes.push(rest);
+        groups[at].result_indexes.push(slot);
+        groups[at].suffixes.push(rest);
     }
-    branches
+    groups
 }
 
 /// Validates `json`, and stores in each pointer group the child value that its name selects.
-fn find_children<'a>(
-    json: &'a str,
-    branches: &mut [PointerGroup<'a, '_>],
-) -> serde_json::Result<()> {
+fn find_children<'a>(json: &'a str, groups: &mut [PointerGroup<'a, '_>]) -> serde_json::Result<()> {
     let mut parser = Deserializer::from_str(json);
     if json.trim_start().starts_with(['{', '[']) {
-        parser.deserialize_any(ChildFinder(branches))?;
+        parser.deserialize_any(ChildFinder(groups))?;
     } else {
         IgnoredAny::deserialize(&mut parser)?;
     }
@@ -156,8 +153,8 @@ impl<'a> Visitor<'a> for ChildFinder<'_, 'a, '_> {
 
     fn visit_map<A: MapAccess<'a>>(self, mut object: A) -> Result<(), A::Error> {
         while let Some((FieldName(name), child)) = object.next_entry()? {
-            if let Some(branch) = self.0.iter_mut().find(|branch| branch.name == name) {
-                branch.child = Some(child);
+            if let Some(group) = self.0.iter_mut().find(|group| group.name == name) {
+                group.child = Some(child);
             }
         }
         Ok(())
@@ -166,12 +163,12 @@ impl<'a> Visitor<'a> for ChildFinder<'_, 'a, '_> {
     fn visit_seq<A: SeqAccess<'a>>(self, mut array: A) -> Result<(), A::Error> {
         let mut position = 0;
         while let Some(child) = array.next_element()? {
-            for branch in self
+            for group in self
                 .0
                 .iter_mut()
-                .filter(|branch| branch.position == Some(position))
+                .filter(|group| group.position == Some(position))
             {
-                branch.child = Some(child);
+                group.child = Some(child);
             }
             position += 1;
         }

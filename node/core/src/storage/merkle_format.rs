@@ -14,12 +14,12 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use quorate_ring::Placement;
 
-use super::{MERKLE_SEAL_KEY, RecordKey, Table, Write};
+use super::{MERKLE_VALID_MARKER_KEY, RecordKey, Table, Write};
 
 const VERSION: u8 = 2;
 const LEAF_HASH_BYTES: usize = 9;
 /// The key prefix of the rows that store the hashes of collection sections. They sort after all leaves.
-pub(crate) const SECTIONS_START: &[u8] = &[u8::MAX];
+pub(crate) const COLLECTION_SECTION_PREFIX: &[u8] = &[u8::MAX];
 
 /// A decoded entry of the `Trees` table, which stores the leaves of the Merkle trees.
 #[derive(Debug, PartialEq, Eq)]
@@ -65,7 +65,7 @@ pub(crate) fn mark_trees_valid(
     }
     Write::Put {
         table: Table::Trees,
-        key: Bytes::from_static(MERKLE_SEAL_KEY),
+        key: Bytes::from_static(MERKLE_VALID_MARKER_KEY),
         value: value.freeze(),
     }
 }
@@ -75,13 +75,13 @@ pub(crate) fn mark_trees_valid(
 pub(crate) fn invalidate_trees() -> Write {
     Write::Delete {
         table: Table::Trees,
-        key: Bytes::from_static(MERKLE_SEAL_KEY),
+        key: Bytes::from_static(MERKLE_VALID_MARKER_KEY),
     }
 }
 
 /// Decodes an entry of the `Trees` table. None if it is a seal of another format version, or malformed.
-pub(crate) fn parse(key: &[u8], mut value: &[u8]) -> Option<TreeRow> {
-    if key == MERKLE_SEAL_KEY {
+pub(crate) fn parse_tree_row(key: &[u8], mut value: &[u8]) -> Option<TreeRow> {
+    if key == MERKLE_VALID_MARKER_KEY {
         let is_ours =
             !value.is_empty() && value.len().is_multiple_of(9) && value.get_u8() == VERSION;
         return is_ours.then(|| {
@@ -101,33 +101,35 @@ pub(crate) fn parse(key: &[u8], mut value: &[u8]) -> Option<TreeRow> {
     Some(TreeRow::Leaf(leaf, hashes))
 }
 
-fn section_key(end: &RecordKey) -> Bytes {
-    [SECTIONS_START, &end.store_key()[..]].concat().into()
+fn collection_section_key(end: &RecordKey) -> Bytes {
+    [COLLECTION_SECTION_PREFIX, &end.store_key()[..]]
+        .concat()
+        .into()
 }
 
 /// Returns the write that stores the collection section ending at `end`, with its start and hash if `known`.
-pub(crate) fn put_section(end: &RecordKey, known: Option<(&RecordKey, u64)>) -> Write {
+pub(crate) fn put_collection_section(end: &RecordKey, known: Option<(&RecordKey, u64)>) -> Write {
     let value = known.map(|(start, hash)| [&hash.to_le_bytes()[..], &start.key[..]].concat());
     Write::Put {
         table: Table::Trees,
-        key: section_key(end),
+        key: collection_section_key(end),
         value: value.unwrap_or_default().into(),
     }
 }
 
-pub(crate) fn delete_section(end: &RecordKey) -> Write {
+pub(crate) fn delete_collection_section(end: &RecordKey) -> Write {
     Write::Delete {
         table: Table::Trees,
-        key: section_key(end),
+        key: collection_section_key(end),
     }
 }
 
-/// Reverses [`put_section`]. The section's start is returned as key bytes only, without token and bucket.
-pub(crate) fn parse_section(
+/// Reverses [`put_collection_section`]. The section's start is returned as key bytes only, without token and bucket.
+pub(crate) fn parse_collection_section(
     key: &Bytes,
     value: &Bytes,
 ) -> Option<(RecordKey, Option<(Bytes, u64)>)> {
-    let end = RecordKey::parse(&key.slice_ref(key.strip_prefix(SECTIONS_START)?))?;
+    let end = RecordKey::parse(&key.slice_ref(key.strip_prefix(COLLECTION_SECTION_PREFIX)?))?;
     let known = value.split_first_chunk();
     Some((
         end,
@@ -154,7 +156,7 @@ mod tests {
         let hashes = [2, 5, 0, 0, 0, 0, 0, 0, 0, 3, 2, 1, 0, 0, 0, 0, 0, 0];
         assert_eq!(value[..], hashes);
         let item = TreeRow::Leaf(0x1_0203, by_placement.to_vec());
-        assert_eq!(parse(&key, &value), Some(item));
+        assert_eq!(parse_tree_row(&key, &value), Some(item));
         let (key, value) = stored(mark_trees_valid(7, [(9, Placement::new(3))].into_iter()));
         assert_eq!(key[..], [0]);
         assert_eq!(
@@ -162,7 +164,7 @@ mod tests {
             [2, 7, 0, 0, 0, 0, 0, 0, 0, 9, 0, 0, 0, 0, 0, 0, 0, 3]
         );
         assert_eq!(
-            parse(&key, &value),
+            parse_tree_row(&key, &value),
             Some(TreeRow::Seal(7, vec![(9, Placement::new(3))]))
         );
     }
@@ -171,14 +173,14 @@ mod tests {
     fn section_row_matches_golden_bytes() {
         let [start, end] =
             ["a", "b"].map(|name| RecordKey::new(1, crate::storage::BucketId(2), name.into()));
-        let (key, value) = stored(put_section(&end, Some((&start, 3))));
+        let (key, value) = stored(put_collection_section(&end, Some((&start, 3))));
         assert_eq!(
             key[..],
             [255, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 2, b'b']
         );
         assert_eq!(value[..], [3, 0, 0, 0, 0, 0, 0, 0, b'a']);
         assert_eq!(
-            parse_section(&key, &value),
+            parse_collection_section(&key, &value),
             Some((end, Some((start.key, 3))))
         );
     }
@@ -186,12 +188,15 @@ mod tests {
     #[test]
     fn corrupt_leaf_is_unknown_and_newer_seal_is_ignored() {
         assert_eq!(
-            parse(&[0, 0, 0, 1], &[1; 10]),
+            parse_tree_row(&[0, 0, 0, 1], &[1; 10]),
             Some(TreeRow::Leaf(1, vec![]))
         );
-        assert_eq!(parse(&[0, 0, 0, 1], &[]), Some(TreeRow::Leaf(1, vec![])));
-        assert_eq!(parse(&[0], &[3, 7, 0, 0, 0, 0, 0, 0, 0]), None);
-        assert_eq!(parse(&[0], &[]), None);
-        assert_eq!(parse(&[1, 2], &[]), None);
+        assert_eq!(
+            parse_tree_row(&[0, 0, 0, 1], &[]),
+            Some(TreeRow::Leaf(1, vec![]))
+        );
+        assert_eq!(parse_tree_row(&[0], &[3, 7, 0, 0, 0, 0, 0, 0, 0]), None);
+        assert_eq!(parse_tree_row(&[0], &[]), None);
+        assert_eq!(parse_tree_row(&[1, 2], &[]), None);
     }
 }

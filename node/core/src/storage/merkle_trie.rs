@@ -39,7 +39,7 @@ impl Depth {
     /// every site has reached. Nodes are weighted relative to the heaviest in their site, because the node
     /// with the largest share must still fit its leaves into memory.
     #[must_use]
-    pub fn for_members(members: &[Member], deepens_at: [u32; 2]) -> Self {
+    pub fn for_cluster_size(members: &[Member], deepens_at: [u32; 2]) -> Self {
         let mut sites: LiteMap<&str, (u32, u32)> = LiteMap::new();
         for member in members {
             let (total, heaviest) = sites.entry(&member.site).or_insert((0, 1));
@@ -60,14 +60,14 @@ impl Depth {
 
     /// Returns the number of leaves in the whole token space.
     #[must_use]
-    pub const fn leaves(self) -> u32 {
+    pub const fn leaf_count(self) -> u32 {
         1 << self.0
     }
 
     /// Returns the span of all leaves.
     #[must_use]
     pub const fn all_leaves(self) -> LeafRange {
-        self.leaf_range(Prefix::ROOT)
+        self.leaf_range(TokenPrefix::ROOT)
     }
 
     /// Returns the number of the leaf that covers a token.
@@ -79,26 +79,27 @@ impl Depth {
     /// Returns the first token of a leaf; `None` past the last leaf.
     #[must_use]
     pub fn first_token(self, leaf: u32) -> Option<u64> {
-        (leaf < self.leaves()).then(|| u64::from(leaf) << (64 - self.0))
+        (leaf < self.leaf_count()).then(|| u64::from(leaf) << (64 - self.0))
     }
 
     /// Returns the token range covered by `span`, which must not be empty.
     #[must_use]
-    pub fn tokens(self, span: LeafRange) -> RangeInclusive<u64> {
+    pub fn token_range(self, span: LeafRange) -> RangeInclusive<u64> {
         let last = self.first_token(span.end).map_or(u64::MAX, |end| end - 1);
         self.first_token(span.first).unwrap_or(u64::MAX)..=last
     }
 
     /// Returns the lowest store key in a leaf; an empty one past the last leaf.
     #[must_use]
-    pub fn start_key(self, leaf: u32) -> Bytes {
-        self.first_token(leaf)
-            .map_or_else(Bytes::new, |token| RecordKey::first(token).store_key())
+    pub fn leaf_start_key(self, leaf: u32) -> Bytes {
+        self.first_token(leaf).map_or_else(Bytes::new, |token| {
+            RecordKey::token_lower_bound(token).store_key()
+        })
     }
 
     /// Returns the leaves below a prefix. There are none if the prefix is longer than a leaf's.
     #[must_use]
-    pub const fn leaf_range(self, prefix: Prefix) -> LeafRange {
+    pub const fn leaf_range(self, prefix: TokenPrefix) -> LeafRange {
         match self.0.checked_sub(prefix.depth) {
             Some(width) => LeafRange {
                 first: prefix.bits << width,
@@ -110,20 +111,23 @@ impl Depth {
 
     /// True if the prefix is a single leaf.
     #[must_use]
-    pub const fn is_leaf(self, prefix: Prefix) -> bool {
+    pub const fn is_leaf(self, prefix: TokenPrefix) -> bool {
         prefix.depth == self.0
     }
 
     /// Returns the children of a prefix: 256 for the root, none for a leaf, and 16 otherwise.
-    pub fn children(self, prefix: Prefix) -> impl ExactSizeIterator<Item = Prefix> + Clone {
-        let step = if prefix == Prefix::ROOT {
+    pub fn children(
+        self,
+        prefix: TokenPrefix,
+    ) -> impl ExactSizeIterator<Item = TokenPrefix> + Clone {
+        let step = if prefix == TokenPrefix::ROOT {
             2 * LEVEL_BITS
         } else {
             LEVEL_BITS
         };
         let depth = prefix.depth + step;
         let count = if depth <= self.0 { 1_u32 << step } else { 0 };
-        (0..count).map(move |child| Prefix {
+        (0..count).map(move |child| TokenPrefix {
             depth,
             bits: prefix.bits << step | child,
         })
@@ -142,20 +146,20 @@ pub struct LeafRange {
 /// A prefix of the token space: the leaves whose numbers begin with `bits`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(into = "(u8, u32)", try_from = "(u8, u32)")]
-pub struct Prefix {
+pub struct TokenPrefix {
     /// Number of fixed bits, at most those of [`Depth::MAX`].
     pub depth: u8,
     /// Value of the fixed bits.
     pub bits: u32,
 }
 
-impl From<Prefix> for (u8, u32) {
-    fn from(prefix: Prefix) -> Self {
+impl From<TokenPrefix> for (u8, u32) {
+    fn from(prefix: TokenPrefix) -> Self {
         (prefix.depth, prefix.bits)
     }
 }
 
-impl TryFrom<(u8, u32)> for Prefix {
+impl TryFrom<(u8, u32)> for TokenPrefix {
     type Error = &'static str;
 
     fn try_from((depth, bits): (u8, u32)) -> Result<Self, Self::Error> {
@@ -163,7 +167,7 @@ impl TryFrom<(u8, u32)> for Prefix {
     }
 }
 
-impl Prefix {
+impl TokenPrefix {
     /// The whole token space.
     pub const ROOT: Self = Self { depth: 0, bits: 0 };
 
@@ -193,7 +197,7 @@ impl LeafBlock {
         leaves: [0; BLOCK_LEAVES as usize],
     };
 
-    fn set(&mut self, offset: usize, hash: u64) {
+    fn set_leaf_hash(&mut self, offset: usize, hash: u64) {
         let old = std::mem::replace(&mut self.leaves[offset], hash);
         self.hash = self.hash.wrapping_sub(old).wrapping_add(hash);
         let bit = 1 << (offset % 64);
@@ -237,18 +241,18 @@ const fn block_position(leaf: u32) -> (u32, usize) {
 
 impl MerkleTrie {
     /// Adds `delta` to the hash of a leaf: the new hash of a record minus its old one.
-    pub fn add(&mut self, leaf: u32, delta: u64) {
-        self.set(leaf, self.leaf(leaf).wrapping_add(delta));
+    pub fn add_to_leaf_hash(&mut self, leaf: u32, delta: u64) {
+        self.set_leaf_hash(leaf, self.leaf_hash(leaf).wrapping_add(delta));
     }
 
     /// Sets one leaf's hash.
-    pub fn set(&mut self, leaf: u32, hash: u64) {
+    pub fn set_leaf_hash(&mut self, leaf: u32, hash: u64) {
         let (at, offset) = block_position(leaf);
         let block = self
             .blocks
             .entry(at)
             .or_insert_with(|| Box::new(LeafBlock::EMPTY));
-        block.set(offset, hash);
+        block.set_leaf_hash(offset, hash);
         if block.is_empty() {
             self.blocks.remove(&at);
         }
@@ -256,14 +260,14 @@ impl MerkleTrie {
 
     /// Returns the Merkle hash of one leaf.
     #[must_use]
-    pub fn leaf(&self, leaf: u32) -> u64 {
+    pub fn leaf_hash(&self, leaf: u32) -> u64 {
         let (at, offset) = block_position(leaf);
         self.blocks.get(&at).map_or(0, |block| block.leaves[offset])
     }
 
     /// Returns the Merkle hash of a range of leaves.
     #[must_use]
-    pub fn hash(&self, span: LeafRange) -> u64 {
+    pub fn range_hash(&self, span: LeafRange) -> u64 {
         let parts = self.blocks_in(span).map(|(at, block)| {
             let first = span.first.saturating_sub(*at) as usize;
             let end = (span.end - at).min(BLOCK_LEAVES) as usize;
@@ -286,7 +290,7 @@ impl MerkleTrie {
     /// Returns the Merkle hash of the leaves that lie both in `all` and in one of
     /// `spans`. The spans must be in ascending order.
     #[must_use]
-    pub fn hash_within(&self, all: LeafRange, spans: &[LeafRange]) -> u64 {
+    pub fn hash_of_intersection(&self, all: LeafRange, spans: &[LeafRange]) -> u64 {
         let from = spans.partition_point(|span| span.end <= all.first);
         let below = spans[from..].iter().take_while(|span| span.first < all.end);
         below.fold(0_u64, |sum, span| {
@@ -294,7 +298,7 @@ impl MerkleTrie {
                 first: span.first.max(all.first),
                 end: span.end.min(all.end),
             };
-            sum.wrapping_add(self.hash(part))
+            sum.wrapping_add(self.range_hash(part))
         })
     }
 
@@ -340,7 +344,7 @@ mod tests {
     fn build_trie(records: &BTreeMap<u64, u64>) -> MerkleTrie {
         let mut trie = MerkleTrie::default();
         for (token, hash) in records {
-            trie.add(DEPTH.leaf_of(*token), *hash);
+            trie.add_to_leaf_hash(DEPTH.leaf_of(*token), *hash);
         }
         trie
     }
@@ -356,17 +360,17 @@ mod tests {
             for ((token, hash), removes) in writes {
                 let new = if removes { 0 } else { hash };
                 let old = if removes { records.remove(&token) } else { records.insert(token, new) };
-                trie.add(DEPTH.leaf_of(token), new.wrapping_sub(old.unwrap_or(0)));
+                trie.add_to_leaf_hash(DEPTH.leaf_of(token), new.wrapping_sub(old.unwrap_or(0)));
             }
             prop_assert_eq!(&trie, &build_trie(&records));
             let last = (1_u32 << depth) - 1;
             for bits in [0, last / 2, last] {
-                let prefix = Prefix::new(depth, bits).unwrap();
-                prop_assert_eq!(trie.hash(DEPTH.leaf_range(prefix)), naive_hash(&records, DEPTH.leaf_range(prefix)));
-                let children = DEPTH.children(prefix).map(|child| trie.hash(DEPTH.leaf_range(child)));
+                let prefix = TokenPrefix::new(depth, bits).unwrap();
+                prop_assert_eq!(trie.range_hash(DEPTH.leaf_range(prefix)), naive_hash(&records, DEPTH.leaf_range(prefix)));
+                let children = DEPTH.children(prefix).map(|child| trie.range_hash(DEPTH.leaf_range(child)));
                 if !DEPTH.is_leaf(prefix) && depth % 4 == 0 {
                     let sum = children.fold(0, u64::wrapping_add);
-                    prop_assert_eq!(sum, trie.hash(DEPTH.leaf_range(prefix)));
+                    prop_assert_eq!(sum, trie.range_hash(DEPTH.leaf_range(prefix)));
                 }
             }
         }
@@ -377,11 +381,11 @@ mod tests {
             second in prop::collection::btree_map(record().prop_map(|r| r.0), 1..u64::MAX, 0..20),
         ) {
             let backwards = first.iter().rev().fold(MerkleTrie::default(), |mut trie, (token, hash)| {
-                trie.add(DEPTH.leaf_of(*token), *hash);
+                trie.add_to_leaf_hash(DEPTH.leaf_of(*token), *hash);
                 trie
             });
             prop_assert_eq!(&backwards, &build_trie(&first));
-            let same = build_trie(&first).hash(ALL) == build_trie(&second).hash(ALL);
+            let same = build_trie(&first).range_hash(ALL) == build_trie(&second).range_hash(ALL);
             prop_assert_eq!(same, first == second);
         }
 
@@ -395,30 +399,30 @@ mod tests {
             let spans: Vec<LeafRange> = (0..1_u32 << bits)
                 .map(|p| LeafRange { first: p << width, end: (p + 1) << width })
                 .collect();
-            prop_assert_eq!(trie.hash_within(ALL, &spans), trie.hash(ALL));
+            prop_assert_eq!(trie.hash_of_intersection(ALL, &spans), trie.range_hash(ALL));
             let half: Vec<LeafRange> = spans.iter().step_by(2).copied().collect();
             let expected = half.iter().fold(0, |sum: u64, span| {
                 sum.wrapping_add(naive_hash(&records, *span))
             });
-            prop_assert_eq!(trie.hash_within(ALL, &half), expected);
-            let parts = DEPTH.children(Prefix::ROOT).map(|child| trie.hash_within(DEPTH.leaf_range(child), &half));
+            prop_assert_eq!(trie.hash_of_intersection(ALL, &half), expected);
+            let parts = DEPTH.children(TokenPrefix::ROOT).map(|child| trie.hash_of_intersection(DEPTH.leaf_range(child), &half));
             prop_assert_eq!(parts.fold(0, u64::wrapping_add), expected);
         }
     }
 
     fn members(site: &str, count: u32, weight: u32) -> Vec<Member> {
         let member = Member::new("n", "127.0.0.1:1", "z", weight).unwrap();
-        vec![member.in_site(site).unwrap(); count as usize]
+        vec![member.with_site(site).unwrap(); count as usize]
     }
 
     fn depth_of(members: &[Member]) -> Depth {
-        Depth::for_members(members, Limits::default().tree_depth_thresholds)
+        Depth::for_cluster_size(members, Limits::default().tree_depth_thresholds)
     }
 
     #[test]
     fn leaves_per_node_stay_bounded_at_any_cluster_size() {
         for nodes in 3..=1_024 {
-            let owned = 3 * depth_of(&members("a", nodes, 2)).leaves() / nodes;
+            let owned = 3 * depth_of(&members("a", nodes, 2)).leaf_count() / nodes;
             assert!((1 << 16..=1 << 20).contains(&owned), "{nodes}: {owned}");
         }
     }
@@ -432,9 +436,9 @@ mod tests {
 
     #[test]
     fn prefix_deeper_than_tree_is_empty() {
-        let prefix = Prefix::new(24, 7).unwrap();
+        let prefix = TokenPrefix::new(24, 7).unwrap();
         assert_eq!(
-            build_trie(&[(0, 1)].into()).hash_within(DEPTH.leaf_range(prefix), &[ALL]),
+            build_trie(&[(0, 1)].into()).hash_of_intersection(DEPTH.leaf_range(prefix), &[ALL]),
             0
         );
         assert_eq!(DEPTH.children(prefix).len(), 0);
@@ -446,7 +450,7 @@ mod tests {
         for (thousand, tokens) in [(1, 0..1_000), (1_000, 1_000..1_000_000_u64)] {
             for n in tokens {
                 let token = n.wrapping_add(1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-                trie.add(DEPTH.leaf_of(token ^ (token >> 29)), n + 1);
+                trie.add_to_leaf_hash(DEPTH.leaf_of(token ^ (token >> 29)), n + 1);
             }
             eprintln!(
                 "{thousand} thousand keys: {} KiB",
@@ -460,9 +464,9 @@ mod tests {
     fn trie_frees_empty_blocks() {
         let mut trie = MerkleTrie::default();
         let empty = trie.memory_bytes();
-        trie.add(7, 5);
+        trie.add_to_leaf_hash(7, 5);
         assert!(empty < trie.memory_bytes());
-        trie.add(7, 0_u64.wrapping_sub(5));
+        trie.add_to_leaf_hash(7, 0_u64.wrapping_sub(5));
         assert_eq!(trie.memory_bytes(), empty);
         assert_eq!(trie, MerkleTrie::default());
     }

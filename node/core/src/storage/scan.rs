@@ -45,10 +45,10 @@ impl StoreRange {
     }
 
     /// Returns the range from `start` to the last record that has the token `last`.
-    pub(crate) fn through_token(start: Bytes, last: u64) -> Self {
+    pub(crate) fn up_to_token_inclusive(start: Bytes, last: u64) -> Self {
         let end = last
             .checked_add(1)
-            .map(|token| RecordKey::first(token).store_key());
+            .map(|token| RecordKey::token_lower_bound(token).store_key());
         Self {
             start,
             end: end.unwrap_or_default(),
@@ -56,10 +56,12 @@ impl StoreRange {
     }
 
     /// Returns the tokens that records in this range may have.
-    pub(crate) fn tokens(&self) -> RangeInclusive<u64> {
+    pub(crate) fn token_range(&self) -> RangeInclusive<u64> {
         let last = match token_of(&self.end) {
             _ if self.end.is_empty() => u64::MAX,
-            token if self.end <= RecordKey::first(token).store_key() => token.saturating_sub(1),
+            token if self.end <= RecordKey::token_lower_bound(token).store_key() => {
+                token.saturating_sub(1)
+            }
             token => token,
         };
         token_of(&self.start)..=last
@@ -139,7 +141,7 @@ impl ScanBounds {
     }
 
     /// True if the scan includes the bucket of this key of the `Objects` table.
-    pub fn has_bucket_of(&self, object_key: &[u8]) -> bool {
+    pub fn includes_bucket_of_key(&self, object_key: &[u8]) -> bool {
         self.only_bucket
             .is_none_or(|only| only == bucket_of(object_key))
     }

@@ -8,7 +8,9 @@ use std::collections::BTreeMap;
 use bytes::{Buf as _, BufMut as _, Bytes};
 use quorate_ring::{NodeId, NodeUuid};
 
-use super::{Table, Write, metadata::MetadataFormat, ring::META_CHECKPOINT_KEY};
+use super::{
+    Table, Write, cluster_state::META_TRANSFER_CHECKPOINT_KEY, metadata_framing::MetadataFormat,
+};
 
 const FORMAT: MetadataFormat = MetadataFormat {
     magic: *b"QTRF",
@@ -29,8 +31,8 @@ pub(crate) struct Checkpoint {
 }
 
 impl Checkpoint {
-    pub(crate) fn to_write(&self) -> Write {
-        Write::meta(META_CHECKPOINT_KEY, self.encode())
+    pub(crate) fn to_store_write(&self) -> Write {
+        Write::put_meta(META_TRANSFER_CHECKPOINT_KEY, self.encode())
     }
 
     fn encode(&self) -> Bytes {
@@ -78,7 +80,7 @@ impl Checkpoint {
 pub(crate) const fn delete() -> Write {
     Write::Delete {
         table: Table::Meta,
-        key: Bytes::from_static(META_CHECKPOINT_KEY),
+        key: Bytes::from_static(META_TRANSFER_CHECKPOINT_KEY),
     }
 }
 

@@ -5,8 +5,8 @@ use std::{fmt, sync::Arc};
 use bytes::Bytes;
 
 use crate::{
-    commands::{CommandFn, Env, integer, is_keyword},
-    resp::{Argv, Reply, argv_bytes},
+    commands::{CommandFn, Env, integer_arg, is_keyword},
+    resp::{Argv, Reply, argv_memory_bytes},
     value::{KeyState, Value},
 };
 
@@ -66,7 +66,7 @@ pub(crate) enum KeyEffect {
     /// The command depends only on whether the key exists, so it also works on a key with siblings.
     NeedsPresence,
     /// The command changes only the expiry time.
-    Renews,
+    ChangesExpiry,
     /// The command adds this amount to a number.
     Adds(i64),
     /// The command sets hash fields. Its arguments are pairs of field and value.
@@ -77,11 +77,11 @@ pub(crate) enum KeyEffect {
 
 impl KeyEffect {
     /// Returns the effect of `SET`, given the arguments after the key.
-    pub(super) fn of_set(args: &[Bytes]) -> Self {
+    pub(super) fn effect_of_set(args: &[Bytes]) -> Self {
         match args {
             [_] => Self::Replaces,
             [_, unit, _] if is_keyword(unit, "ex") || is_keyword(unit, "px") => {
-                Self::of_setex(&args[2..])
+                Self::effect_of_setex(&args[2..])
             }
             _ => Self::NeedsValue,
         }
@@ -89,19 +89,19 @@ impl KeyEffect {
 
     /// Returns the effect of `SETEX`. The read is skipped only if the TTL is certainly valid, because a
     /// failed command keeps the old value.
-    pub(super) fn of_setex(args: &[Bytes]) -> Self {
-        match integer(&args[0]) {
+    pub(super) fn effect_of_setex(args: &[Bytes]) -> Self {
+        match integer_arg(&args[0]) {
             Ok(ttl) if (1..1 << 40).contains(&ttl) => Self::Replaces,
             Ok(_) | Err(_) => Self::NeedsValue,
         }
     }
 
-    pub(crate) fn of_incrby(args: &[Bytes]) -> Self {
-        integer(&args[0]).map_or(Self::NeedsValue, Self::Adds)
+    pub(crate) fn effect_of_incrby(args: &[Bytes]) -> Self {
+        integer_arg(&args[0]).map_or(Self::NeedsValue, Self::Adds)
     }
 
-    pub(super) fn of_decrby(args: &[Bytes]) -> Self {
-        let amount = integer(&args[0]).ok().and_then(i64::checked_neg);
+    pub(super) fn effect_of_decrby(args: &[Bytes]) -> Self {
+        let amount = integer_arg(&args[0]).ok().and_then(i64::checked_neg);
         amount.map_or(Self::NeedsValue, Self::Adds)
     }
 }
@@ -110,7 +110,7 @@ impl KeyCommand {
     /// Returns a step that calls `apply` with `args`, the arguments after the key.
     pub(crate) fn new(apply: CommandFn, args: Argv, writes: bool, effect: KeyEffect) -> Self {
         Self {
-            cost_bytes: argv_bytes(&args),
+            cost_bytes: argv_memory_bytes(&args),
             action: KeyAction::Builtin(apply, args),
             writes,
             effect,
@@ -150,7 +150,7 @@ impl KeyCommand {
 
     /// Wraps a custom operation, such as a script. `function` runs again if writing its result conflicts with
     /// another writer. `bytes` estimates how much data it processes.
-    pub fn custom(
+    pub fn from_closure(
         writes: bool,
         bytes: usize,
         function: impl Fn(&mut KeyState, &mut Env) -> Reply + Send + Sync + 'static,
@@ -167,17 +167,21 @@ impl KeyCommand {
 
     /// Returns the command that writes the destination of `COPY`. `stored` is the encoded source value.
     #[must_use]
-    pub fn copy_of(stored: Bytes, expires_at_ms: Option<u64>, replaces: bool) -> Self {
-        Self::custom(true, stored.len(), move |entry, _| {
+    pub fn write_copy_destination(
+        stored: Bytes,
+        expires_at_ms: Option<u64>,
+        replaces: bool,
+    ) -> Self {
+        Self::from_closure(true, stored.len(), move |entry, _| {
             if entry.value.is_some() && !replaces {
-                return Reply::flag(false);
+                return Reply::from_bool(false);
             }
             let Some(value) = Value::decode(&stored) else {
                 return Reply::error("the source looks like a collection, but is corrupt");
             };
-            entry.store(value);
+            entry.set_value(value);
             entry.expires_at_ms = expires_at_ms;
-            Reply::flag(true)
+            Reply::from_bool(true)
         })
     }
 

@@ -5,9 +5,9 @@
 use bytes::Bytes;
 
 use super::{
-    handler::{ArgSplit, Handler, SortedSupport},
+    handler_kinds::{ArgSplit, Handler, SortedBucketSupport},
     key_command::{KeyCommand, KeyEffect},
-    multi_key::ReplyJoin,
+    multi_key_replies::ReplyCombiner,
 };
 use crate::{
     commands::CommandFn,
@@ -29,7 +29,7 @@ pub struct CommandSpec {
     /// How the command is executed.
     pub handler: Handler,
     /// How a [`Handler::Key`] command is executed in a sorted bucket.
-    pub sorted_support: SortedSupport,
+    pub sorted_support: SortedBucketSupport,
     pub(crate) cost: CostModel,
     /// Derives the command's [`KeyEffect`] from the arguments after the key.
     pub(super) effect: fn(&[Bytes]) -> KeyEffect,
@@ -118,14 +118,14 @@ pub enum KeyPositions {
 impl CommandSpec {
     /// True if the command has this flag.
     #[must_use]
-    pub fn has(&self, flag: Flag) -> bool {
+    pub fn has_flag(&self, flag: Flag) -> bool {
         self.flags.contains(&flag)
     }
 
     /// True if the command may write.
     #[must_use]
-    pub fn writes(&self) -> bool {
-        self.has(Flag::Write)
+    pub fn may_write(&self) -> bool {
+        self.has_flag(Flag::Write)
     }
 
     /// True if a call may have this many words, including the name.
@@ -162,7 +162,7 @@ impl CommandSpec {
 
     /// Returns the call's key if the whole call can run in that one key's queue, and `None` otherwise.
     #[must_use]
-    pub fn queue_key<'a>(&self, argv: &'a [Bytes]) -> Option<&'a Bytes> {
+    pub fn single_queue_key<'a>(&self, argv: &'a [Bytes]) -> Option<&'a Bytes> {
         let mut keys = self.keys_of(argv)?;
         let first = keys.next()?;
         match self.handler {
@@ -181,19 +181,19 @@ impl CommandSpec {
     /// Builds the [`KeyCommand`] for a single-key call, given the arguments after the key. It produces the
     /// call's complete reply. `None` unless the handler is a [`Handler::Key`].
     #[must_use]
-    pub fn step(&self, args: &[Bytes]) -> Option<KeyCommand> {
+    pub fn to_key_command(&self, args: &[Bytes]) -> Option<KeyCommand> {
         let Handler::Key(apply, split) = self.handler else {
             return None;
         };
-        let mut step = self.partial_step(apply, args.to_vec());
-        step.wraps_reply = split.reply_join() == Some(ReplyJoin::Array);
+        let mut step = self.to_partial_key_command(apply, args.to_vec());
+        step.wraps_reply = split.reply_combiner() == Some(ReplyCombiner::Array);
         Some(step)
     }
 
     /// Builds the [`KeyCommand`] for one of the call's keys. The caller combines the replies.
-    pub(crate) fn partial_step(&self, apply: CommandFn, args: Argv) -> KeyCommand {
+    pub(crate) fn to_partial_key_command(&self, apply: CommandFn, args: Argv) -> KeyCommand {
         let effect = (self.effect)(&args);
-        let mut step = KeyCommand::new(apply, args, self.writes(), effect);
+        let mut step = KeyCommand::new(apply, args, self.may_write(), effect);
         step.repeats_elements = self.cost == CostModel::Count;
         match self.cost {
             CostModel::Linear | CostModel::Bits => {}

@@ -4,15 +4,16 @@
 use bytes::Bytes;
 
 use super::{
-    blocking::BlockingPop,
-    handler::{
+    blocking_pop::BlockingPop,
+    handler_kinds::{
         ArgSplit::{self, Each, One},
         Handler, ItemCommand as Item, KeyspaceCommand as Keyspace, RangeCommand as Range,
-        ScriptSource, ServerCommand as Server, SortedSupport, SubscriptionChange, Topic,
+        ScriptSource, ServerCommand as Server, SortedBucketSupport, SubscriptionChange,
+        SubscriptionKind,
     },
-    key_command::KeyEffect::{self, Adds, Deletes, Renews, Replaces},
-    multi_key::{
-        ReplyJoin::{self, Array, Sum},
+    key_command::KeyEffect::{self, Adds, ChangesExpiry, Deletes, Replaces},
+    multi_key_replies::{
+        ReplyCombiner::{self, Array, Sum},
         SetOperation::{Difference, Intersection, Union},
     },
     spec::{
@@ -33,191 +34,192 @@ use crate::{
 /// All commands, sorted by name.
 #[rustfmt::skip]
 pub static COMMANDS: &[CommandSpec] = &[
-    string("append", 3, &[Write], strings::append),
-    server("asking", 1, &[Unordered], Server::Routing).scope(Public),
-    server("auth", -2, &[NoAuth, NoMulti], Server::Auth).scope(Public),
-    string("bitcount", -2, &[], strings::bitcount).cost(CostModel::Bits),
-    cross_key("blmove", FIRST_TWO),
-    pop("blpop", BlockingPop::Left),
-    pop("brpop", BlockingPop::Right),
-    cross_key("brpoplpush", FIRST_TWO),
-    pop("bzpopmax", BlockingPop::Max),
-    pop("bzpopmin", BlockingPop::Min),
-    server("client", -2, &[NoData, Unordered], Server::Client).scope(Public),
-    server("cluster", -2, &[NoData], Server::Cluster).scope(Public),
-    server("command", -1, &[NoData], Server::Command).scope(Public),
-    server("config", -2, &[NoData], Server::Config).scope(Public),
-    keyspace("copy", -3, &[Write], Keyspace::Copy).scope(AccessScope::SourceDatabase).keys(FIRST_TWO),
-    keyspace("dbsize", 1, &[], Keyspace::DbSize),
-    string("decr", 2, &[Write, Counter], strings::decr).effect(|_| Adds(-1)),
-    string("decrby", 3, &[Write, Counter], strings::decrby).effect(KeyEffect::of_decrby),
+    string_spec("append", 3, &[Write], strings::append),
+    server_spec("asking", 1, &[Unordered], Server::Routing).with_access(Public),
+    server_spec("auth", -2, &[NoAuth, NoMulti], Server::Auth).with_access(Public),
+    string_spec("bitcount", -2, &[], strings::bitcount).with_cost(CostModel::Bits),
+    cross_key_spec("blmove", TWO_KEYS),
+    blocking_pop_spec("blpop", BlockingPop::Left),
+    blocking_pop_spec("brpop", BlockingPop::Right),
+    cross_key_spec("brpoplpush", TWO_KEYS),
+    blocking_pop_spec("bzpopmax", BlockingPop::Max),
+    blocking_pop_spec("bzpopmin", BlockingPop::Min),
+    server_spec("client", -2, &[NoData, Unordered], Server::Client).with_access(Public),
+    server_spec("cluster", -2, &[NoData], Server::Cluster).with_access(Public),
+    server_spec("command", -1, &[NoData], Server::Command).with_access(Public),
+    server_spec("config", -2, &[NoData], Server::Config).with_access(Public),
+    keyspace_spec("copy", -3, &[Write], Keyspace::Copy).with_access(AccessScope::SourceDatabase).with_keys(TWO_KEYS),
+    keyspace_spec("dbsize", 1, &[], Keyspace::DbSize),
+    string_spec("decr", 2, &[Write, Counter], strings::decr).with_effect(|_| Adds(-1)),
+    string_spec("decrby", 3, &[Write, Counter], strings::decrby).with_effect(KeyEffect::effect_of_decrby),
     DEL,
-    string("delifeq", 3, &[Write], strings::delifeq),
-    server("discard", 1, &[Immediate, Unordered], Server::Discard).scope(Public),
-    server("echo", 2, &[NoData, Unordered], Server::Echo).scope(Public),
-    script("eval", &[Write, NoData], ScriptSource::Text),
-    script("eval_ro", &[NoData], ScriptSource::Text),
-    script("evalsha", &[Write, NoData], ScriptSource::Sha),
-    script("evalsha_ro", &[NoData], ScriptSource::Sha),
-    row("exec", 1, &[Immediate], Handler::Exec).scope(Public),
-    key("exists", -2, &[], keys::exists).per_key(1, Sum).range(Range::Exists),
-    key("expire", -3, &[Write], keys::expire).effect(|_| Renews),
-    key("expireat", -3, &[Write], keys::expireat).effect(|_| Renews),
-    key("expiretime", 2, &[], keys::expiretime),
-    keyspace("flushall", -1, &[Write], Keyspace::FlushAll).scope(AccessScope::AllDatabases),
-    keyspace("flushdb", -1, &[Write], Keyspace::FlushDb),
-    server("function", -2, &[], Server::Function).scope(Public),
-    string("get", 2, &[], strings::get),
-    string("getbit", 3, &[], strings::getbit),
-    string("getdel", 2, &[Write], strings::getdel),
-    key("getex", -2, &[Write], strings::getex).effect(|_| Renews),
-    string("getrange", 4, &[], strings::getrange),
-    string("getset", 3, &[Write], strings::getset),
-    key("hdel", -3, &[Write, Hash, Counter], hashes::hdel).items(Item::Del, Each(1, Sum))
-        .effect(|_| KeyEffect::RemovesFields),
-    server("hello", -1, &[NoAuth, NoMulti], Server::Hello).scope(Public),
-    key("hexists", 3, &[Hash], hashes::hexists).items(Item::Exists, One),
-    key("hget", 3, &[Hash], hashes::hget).items(Item::Get, One),
-    key("hgetall", 2, &[Hash], hashes::hgetall).range(Range::HGetAll),
-    key("hincrby", 4, &[Write, Hash, Counter], hashes::hincrby).items(Item::IncrBy, One),
-    key("hincrbyfloat", 4, &[Write, Hash], hashes::hincrbyfloat).items(Item::IncrByFloat, One),
-    key("hkeys", 2, &[Hash], hashes::hkeys).range(Range::HKeys),
-    key("hlen", 2, &[Hash], hashes::hlen).range(Range::HLen),
-    key("hmget", -3, &[Hash], hashes::hmget).items(Item::Get, Each(1, Array)),
-    key("hmset", -4, &[Write, Hash], hashes::hmset).items(Item::Set, Each(2, ReplyJoin::Ok))
-        .effect(|_| KeyEffect::SetsFields),
-    key("hrandfield", -2, &[Hash], hashes::hrandfield).cost(CostModel::Count),
-    key("hscan", -3, &[Hash], hashes::hscan).cost(CostModel::Pattern).range(Range::HScan),
-    key("hset", -4, &[Write, Hash], hashes::hset).items(Item::Set, Each(2, Sum))
-        .effect(|_| KeyEffect::SetsFields),
-    key("hsetnx", 4, &[Write, Hash], hashes::hsetnx).items(Item::SetNx, One),
-    key("hstrlen", 3, &[Hash], hashes::hstrlen).items(Item::StrLen, One),
-    key("hvals", 2, &[Hash], hashes::hvals).range(Range::HVals),
-    string("incr", 2, &[Write, Counter], strings::incr).effect(|_| Adds(1)),
-    string("incrby", 3, &[Write, Counter], strings::incrby).effect(KeyEffect::of_incrby),
-    string("incrbyfloat", 3, &[Write], strings::incrbyfloat),
-    server("info", -1, &[NoData], Server::Info).scope(Public),
-    keyspace("keys", 2, &[], Keyspace::Keys),
-    key("lindex", 3, &[], lists::lindex),
-    key("linsert", 5, &[Write], lists::linsert),
-    key("llen", 2, &[], lists::llen),
-    cross_key("lmove", FIRST_TWO).same_key(&key("lmove", 5, &[Write], lists::lmove).keys(FIRST_TWO)),
-    key("lpop", -2, &[Write], lists::lpop),
-    key("lpos", -3, &[], lists::lpos),
-    key("lpush", -3, &[Write], lists::lpush),
-    key("lpushx", -3, &[Write], lists::lpushx),
-    key("lrange", 4, &[], lists::lrange),
-    key("lrem", 4, &[Write], lists::lrem),
-    key("lset", 4, &[Write], lists::lset),
-    key("ltrim", 4, &[Write], lists::ltrim),
-    server("memory", -2, &[], Server::Memory),
-    string("mget", -2, &[], strings::get_or_nil).per_key(1, Array),
-    string("mset", -3, &[Write], strings::set_plain).per_key(2, ReplyJoin::Ok).effect(|_| Replaces),
-    cross_key("msetnx", PAIRS),
-    server("multi", 1, &[Immediate, Unordered], Server::Multi).scope(Public),
-    server("object", -2, &[], Server::Object),
-    key("persist", 2, &[Write, RemovesTtl], keys::persist).effect(|_| Renews),
-    key("pexpire", -3, &[Write], keys::pexpire).effect(|_| Renews),
-    key("pexpireat", -3, &[Write], keys::pexpireat).effect(|_| Renews),
-    key("pexpiretime", 2, &[], keys::pexpiretime),
-    server("ping", -1, &[WhileSubscribed, NoData, Unordered], Server::Ping).scope(Public),
-    string("psetex", 4, &[Write], strings::psetex).effect(KeyEffect::of_setex),
-    subscribe("psubscribe", Topic::Pattern),
-    key("pttl", 2, &[], keys::pttl),
-    server("publish", 3, &[Write, NoData], Server::Publish(Topic::Channel)).scope(AccessScope::FirstChannel),
-    server("pubsub", -2, &[NoData], Server::PubSub).scope(AccessScope::NumSub),
-    unsubscribe("punsubscribe", Topic::Pattern),
-    server("quit", -1, &[NoAuth, WhileSubscribed, Immediate], Server::Quit).scope(Public),
-    server("quorate.get", 2, &[], Server::QuorateGet).keys(FIRST),
-    server("quorate.put", -3, &[Write], Server::QuoratePut).keys(FIRST),
-    keyspace("randomkey", 1, &[], Keyspace::RandomKey),
-    server("readonly", 1, &[], Server::Routing).scope(Public),
-    server("readwrite", 1, &[], Server::Routing).scope(Public),
-    cross_key("rename", FIRST_TWO),
-    cross_key("renamenx", FIRST_TWO),
-    server("reset", 1, &[NoAuth, WhileSubscribed, Immediate], Server::Reset).scope(Public),
-    server("role", 1, &[NoData], Server::Role).scope(Public),
-    key("rpop", -2, &[Write], lists::rpop),
-    cross_key("rpoplpush", FIRST_TWO)
-        .same_key(&key("rpoplpush", 3, &[Write], lists::rpoplpush).keys(FIRST_TWO)),
-    key("rpush", -3, &[Write], lists::rpush),
-    key("rpushx", -3, &[Write], lists::rpushx),
-    key("sadd", -3, &[Write], sets::sadd).items(Item::Set, Each(1, Sum)),
-    keyspace("scan", -2, &[], Keyspace::Scan),
-    key("scard", 2, &[], sets::scard).range(Range::SCard),
-    server("script", -2, &[NoData], Server::Script).scope(Public),
-    keyspace("sdiff", -2, &[], Keyspace::Combine(Difference)).keys(ALL),
-    cross_key("sdiffstore", ALL),
-    server("select", 2, &[NoMulti, Unordered], Server::Select).scope(Public),
-    server("sentinel", -2, &[], Server::Sentinel).scope(Public),
-    string("set", -3, &[Write], strings::set).effect(KeyEffect::of_set),
-    string("setbit", 4, &[Write], strings::setbit).cost(CostModel::Offset),
-    string("setex", 4, &[Write], strings::setex).effect(KeyEffect::of_setex),
-    string("setnx", 3, &[Write], strings::setnx),
-    string("setrange", 4, &[Write], strings::setrange).cost(CostModel::Offset),
-    keyspace("sinter", -2, &[], Keyspace::Combine(Intersection)).keys(ALL),
-    keyspace("sintercard", -3, &[], Keyspace::SInterCard).keys(Counted(1)),
-    cross_key("sinterstore", ALL),
-    key("sismember", 3, &[], sets::sismember).items(Item::Exists, One),
-    server("slowlog", -2, &[NoData], Server::SlowLog).scope(AccessScope::Admin),
+    string_spec("delifeq", 3, &[Write], strings::delifeq),
+    server_spec("discard", 1, &[Immediate, Unordered], Server::Discard).with_access(Public),
+    server_spec("echo", 2, &[NoData, Unordered], Server::Echo).with_access(Public),
+    script_spec("eval", &[Write, NoData], ScriptSource::Text),
+    script_spec("eval_ro", &[NoData], ScriptSource::Text),
+    script_spec("evalsha", &[Write, NoData], ScriptSource::Sha),
+    script_spec("evalsha_ro", &[NoData], ScriptSource::Sha),
+    default_spec("exec", 1, &[Immediate], Handler::Exec).with_access(Public),
+    key_spec("exists", -2, &[], keys::exists).multi_key(1, Sum).sorted_range(Range::Exists),
+    key_spec("expire", -3, &[Write], keys::expire).with_effect(|_| ChangesExpiry),
+    key_spec("expireat", -3, &[Write], keys::expireat).with_effect(|_| ChangesExpiry),
+    key_spec("expiretime", 2, &[], keys::expiretime),
+    keyspace_spec("flushall", -1, &[Write], Keyspace::FlushAll).with_access(AccessScope::AllDatabases),
+    keyspace_spec("flushdb", -1, &[Write], Keyspace::FlushDb),
+    server_spec("function", -2, &[], Server::Function).with_access(Public),
+    string_spec("get", 2, &[], strings::get),
+    string_spec("getbit", 3, &[], strings::getbit),
+    string_spec("getdel", 2, &[Write], strings::getdel),
+    key_spec("getex", -2, &[Write], strings::getex).with_effect(|_| ChangesExpiry),
+    string_spec("getrange", 4, &[], strings::getrange),
+    string_spec("getset", 3, &[Write], strings::getset),
+    key_spec("hdel", -3, &[Write, Hash, Counter], hashes::hdel).sorted_items(Item::Del, Each(1, Sum))
+        .with_effect(|_| KeyEffect::RemovesFields),
+    server_spec("hello", -1, &[NoAuth, NoMulti], Server::Hello).with_access(Public),
+    key_spec("hexists", 3, &[Hash], hashes::hexists).sorted_items(Item::Exists, One),
+    key_spec("hget", 3, &[Hash], hashes::hget).sorted_items(Item::Get, One),
+    key_spec("hgetall", 2, &[Hash], hashes::hgetall).sorted_range(Range::HGetAll),
+    key_spec("hincrby", 4, &[Write, Hash, Counter], hashes::hincrby).sorted_items(Item::IncrBy, One),
+    key_spec("hincrbyfloat", 4, &[Write, Hash], hashes::hincrbyfloat).sorted_items(Item::IncrByFloat, One),
+    key_spec("hkeys", 2, &[Hash], hashes::hkeys).sorted_range(Range::HKeys),
+    key_spec("hlen", 2, &[Hash], hashes::hlen).sorted_range(Range::HLen),
+    key_spec("hmget", -3, &[Hash], hashes::hmget).sorted_items(Item::Get, Each(1, Array)),
+    key_spec("hmset", -4, &[Write, Hash], hashes::hmset).sorted_items(Item::Set, Each(2, ReplyCombiner::Ok))
+        .with_effect(|_| KeyEffect::SetsFields),
+    key_spec("hrandfield", -2, &[Hash], hashes::hrandfield).with_cost(CostModel::Count),
+    key_spec("hscan", -3, &[Hash], hashes::hscan).with_cost(CostModel::Pattern).sorted_range(Range::HScan),
+    key_spec("hset", -4, &[Write, Hash], hashes::hset).sorted_items(Item::Set, Each(2, Sum))
+        .with_effect(|_| KeyEffect::SetsFields),
+    key_spec("hsetnx", 4, &[Write, Hash], hashes::hsetnx).sorted_items(Item::SetNx, One),
+    key_spec("hstrlen", 3, &[Hash], hashes::hstrlen).sorted_items(Item::StrLen, One),
+    key_spec("hvals", 2, &[Hash], hashes::hvals).sorted_range(Range::HVals),
+    string_spec("incr", 2, &[Write, Counter], strings::incr).with_effect(|_| Adds(1)),
+    string_spec("incrby", 3, &[Write, Counter], strings::incrby).with_effect(KeyEffect::effect_of_incrby),
+    string_spec("incrbyfloat", 3, &[Write], strings::incrbyfloat),
+    server_spec("info", -1, &[NoData], Server::Info).with_access(Public),
+    keyspace_spec("keys", 2, &[], Keyspace::Keys),
+    key_spec("lindex", 3, &[], lists::lindex),
+    key_spec("linsert", 5, &[Write], lists::linsert),
+    key_spec("llen", 2, &[], lists::llen),
+    cross_key_spec("lmove", TWO_KEYS).when_same_key(&key_spec("lmove", 5, &[Write], lists::lmove).with_keys(TWO_KEYS)),
+    key_spec("lpop", -2, &[Write], lists::lpop),
+    key_spec("lpos", -3, &[], lists::lpos),
+    key_spec("lpush", -3, &[Write], lists::lpush),
+    key_spec("lpushx", -3, &[Write], lists::lpushx),
+    key_spec("lrange", 4, &[], lists::lrange),
+    key_spec("lrem", 4, &[Write], lists::lrem),
+    key_spec("lset", 4, &[Write], lists::lset),
+    key_spec("ltrim", 4, &[Write], lists::ltrim),
+    server_spec("memory", -2, &[], Server::Memory),
+    string_spec("mget", -2, &[], strings::get_or_nil).multi_key(1, Array),
+    string_spec("mset", -3, &[Write], strings::set_plain).multi_key(2, ReplyCombiner::Ok).with_effect(|_| Replaces),
+    cross_key_spec("msetnx", KEY_VALUE_PAIRS),
+    server_spec("multi", 1, &[Immediate, Unordered], Server::Multi).with_access(Public),
+    server_spec("object", -2, &[], Server::Object),
+    key_spec("persist", 2, &[Write, RemovesTtl], keys::persist).with_effect(|_| ChangesExpiry),
+    key_spec("pexpire", -3, &[Write], keys::pexpire).with_effect(|_| ChangesExpiry),
+    key_spec("pexpireat", -3, &[Write], keys::pexpireat).with_effect(|_| ChangesExpiry),
+    key_spec("pexpiretime", 2, &[], keys::pexpiretime),
+    server_spec("ping", -1, &[WhileSubscribed, NoData, Unordered], Server::Ping).with_access(Public),
+    string_spec("psetex", 4, &[Write], strings::psetex).with_effect(KeyEffect::effect_of_setex),
+    subscribe_spec("psubscribe", SubscriptionKind::Pattern),
+    key_spec("pttl", 2, &[], keys::pttl),
+    server_spec("publish", 3, &[Write, NoData], Server::Publish(SubscriptionKind::Channel)).with_access(AccessScope::FirstChannel),
+    server_spec("pubsub", -2, &[NoData], Server::PubSub).with_access(AccessScope::NumSub),
+    unsubscribe_spec("punsubscribe", SubscriptionKind::Pattern),
+    server_spec("quit", -1, &[NoAuth, WhileSubscribed, Immediate], Server::Quit).with_access(Public),
+    server_spec("quorate.get", 2, &[], Server::QuorateGet).with_keys(ONE_KEY),
+    server_spec("quorate.put", -3, &[Write], Server::QuoratePut).with_keys(ONE_KEY),
+    keyspace_spec("randomkey", 1, &[], Keyspace::RandomKey),
+    server_spec("readonly", 1, &[], Server::Routing).with_access(Public),
+    server_spec("readwrite", 1, &[], Server::Routing).with_access(Public),
+    cross_key_spec("rename", TWO_KEYS),
+    cross_key_spec("renamenx", TWO_KEYS),
+    server_spec("reset", 1, &[NoAuth, WhileSubscribed, Immediate], Server::Reset).with_access(Public),
+    server_spec("role", 1, &[NoData], Server::Role).with_access(Public),
+    key_spec("rpop", -2, &[Write], lists::rpop),
+    cross_key_spec("rpoplpush", TWO_KEYS)
+        .when_same_key(&key_spec("rpoplpush", 3, &[Write], lists::rpoplpush).with_keys(TWO_KEYS)),
+    key_spec("rpush", -3, &[Write], lists::rpush),
+    key_spec("rpushx", -3, &[Write], lists::rpushx),
+    key_spec("sadd", -3, &[Write], sets::sadd).sorted_items(Item::Set, Each(1, Sum)),
+    keyspace_spec("scan", -2, &[], Keyspace::Scan),
+    key_spec("scard", 2, &[], sets::scard).sorted_range(Range::SCard),
+    server_spec("script", -2, &[NoData], Server::Script).with_access(Public),
+    keyspace_spec("sdiff", -2, &[], Keyspace::Combine(Difference)).with_keys(ALL_KEYS),
+    cross_key_spec("sdiffstore", ALL_KEYS),
+    server_spec("select", 2, &[NoMulti, Unordered], Server::Select).with_access(Public),
+    server_spec("sentinel", -2, &[], Server::Sentinel).with_access(Public),
+    string_spec("set", -3, &[Write], strings::set).with_effect(KeyEffect::effect_of_set),
+    string_spec("setbit", 4, &[Write], strings::setbit).with_cost(CostModel::Offset),
+    string_spec("setex", 4, &[Write], strings::setex).with_effect(KeyEffect::effect_of_setex),
+    string_spec("setnx", 3, &[Write], strings::setnx),
+    string_spec("setrange", 4, &[Write], strings::setrange).with_cost(CostModel::Offset),
+    keyspace_spec("sinter", -2, &[], Keyspace::Combine(Intersection)).with_keys(ALL_KEYS),
+    keyspace_spec("sintercard", -3, &[], Keyspace::SInterCard).with_keys(Counted(1)),
+    cross_key_spec("sinterstore", ALL_KEYS),
+    key_spec("sismember", 3, &[], sets::sismember).sorted_items(Item::Exists, One),
+    server_spec("slowlog", -2, &[NoData], Server::SlowLog).with_access(AccessScope::Admin),
     SMEMBERS,
-    key("smismember", -3, &[], sets::smismember).items(Item::Exists, Each(1, Array)),
-    cross_key("smove", FIRST_TWO),
-    key("spop", -2, &[Write], sets::spop),
-    server("spublish", 3, &[Write, NoData], Server::Publish(Topic::Shard)).scope(AccessScope::FirstChannel),
-    key("srandmember", -2, &[], sets::srandmember).cost(CostModel::Count),
-    key("srem", -3, &[Write], sets::srem).items(Item::Del, Each(1, Sum)),
-    key("sscan", -3, &[], sets::sscan).cost(CostModel::Pattern).range(Range::SScan),
-    subscribe("ssubscribe", Topic::Shard),
-    string("strlen", 2, &[], strings::strlen),
-    subscribe("subscribe", Topic::Channel),
-    string("substr", 4, &[], strings::getrange),
-    keyspace("sunion", -2, &[], Keyspace::Combine(Union)).keys(ALL),
-    cross_key("sunionstore", ALL),
-    unsubscribe("sunsubscribe", Topic::Shard),
-    server("time", 1, &[NoData], Server::Time).scope(Public),
-    key("touch", -2, &[], keys::exists).per_key(1, Sum).range(Range::Exists),
-    key("ttl", 2, &[], keys::ttl),
+    key_spec("smismember", -3, &[], sets::smismember).sorted_items(Item::Exists, Each(1, Array)),
+    cross_key_spec("smove", TWO_KEYS),
+    key_spec("spop", -2, &[Write], sets::spop),
+    server_spec("spublish", 3, &[Write, NoData], Server::Publish(SubscriptionKind::Shard)).with_access(AccessScope::FirstChannel),
+    key_spec("srandmember", -2, &[], sets::srandmember).with_cost(CostModel::Count),
+    key_spec("srem", -3, &[Write], sets::srem).sorted_items(Item::Del, Each(1, Sum)),
+    key_spec("sscan", -3, &[], sets::sscan).with_cost(CostModel::Pattern).sorted_range(Range::SScan),
+    subscribe_spec("ssubscribe", SubscriptionKind::Shard),
+    string_spec("strlen", 2, &[], strings::strlen),
+    subscribe_spec("subscribe", SubscriptionKind::Channel),
+    string_spec("substr", 4, &[], strings::getrange),
+    keyspace_spec("sunion", -2, &[], Keyspace::Combine(Union)).with_keys(ALL_KEYS),
+    cross_key_spec("sunionstore", ALL_KEYS),
+    unsubscribe_spec("sunsubscribe", SubscriptionKind::Shard),
+    server_spec("time", 1, &[NoData], Server::Time).with_access(Public),
+    key_spec("touch", -2, &[], keys::exists).multi_key(1, Sum).sorted_range(Range::Exists),
+    key_spec("ttl", 2, &[], keys::ttl),
     TYPE,
-    key("unlink", -2, &[Write, Counter], keys::del).per_key(1, Sum).effect(|_| Deletes).range(Range::Del),
-    unsubscribe("unsubscribe", Topic::Channel),
-    server("unwatch", 1, &[NoData, Unordered], Server::Unwatch).scope(Public),
-    server("wait", 3, &[NoData], Server::Wait),
-    server("watch", -2, &[Immediate], Server::Watch).keys(ALL),
-    key("zadd", -4, &[Write], zsets::zadd),
-    key("zcard", 2, &[], zsets::zcard),
-    key("zcount", 4, &[], zsets::zcount),
-    key("zincrby", 4, &[Write], zsets::zincrby),
-    key("zlexcount", 4, &[], zsets::zlexcount),
-    key("zmscore", -3, &[], zsets::zmscore),
-    key("zpopmax", -2, &[Write], zsets::zpopmax),
-    key("zpopmin", -2, &[Write], zsets::zpopmin),
-    key("zrandmember", -2, &[], zsets::zrandmember).cost(CostModel::Count),
-    key("zrange", -4, &[], zsets::zrange),
-    key("zrangebylex", -4, &[], zsets::zrangebylex),
-    key("zrangebyscore", -4, &[], zsets::zrangebyscore),
-    key("zrank", -3, &[], zsets::zrank),
-    key("zrem", -3, &[Write], zsets::zrem),
-    key("zremrangebylex", 4, &[Write], zsets::zremrangebylex),
-    key("zremrangebyrank", 4, &[Write], zsets::zremrangebyrank),
-    key("zremrangebyscore", 4, &[Write], zsets::zremrangebyscore),
-    key("zrevrange", -4, &[], zsets::zrevrange),
-    key("zrevrangebylex", -4, &[], zsets::zrevrangebylex),
-    key("zrevrangebyscore", -4, &[], zsets::zrevrangebyscore),
-    key("zrevrank", -3, &[], zsets::zrevrank),
-    key("zscan", -3, &[], zsets::zscan).cost(CostModel::Pattern),
-    key("zscore", 3, &[], zsets::zscore),
+    key_spec("unlink", -2, &[Write, Counter], keys::del).multi_key(1, Sum).with_effect(|_| Deletes).sorted_range(Range::Del),
+    unsubscribe_spec("unsubscribe", SubscriptionKind::Channel),
+    server_spec("unwatch", 1, &[NoData, Unordered], Server::Unwatch).with_access(Public),
+    server_spec("wait", 3, &[NoData], Server::Wait),
+    server_spec("watch", -2, &[Immediate], Server::Watch).with_keys(ALL_KEYS),
+    key_spec("zadd", -4, &[Write], zsets::zadd),
+    key_spec("zcard", 2, &[], zsets::zcard),
+    key_spec("zcount", 4, &[], zsets::zcount),
+    key_spec("zincrby", 4, &[Write], zsets::zincrby),
+    key_spec("zlexcount", 4, &[], zsets::zlexcount),
+    key_spec("zmscore", -3, &[], zsets::zmscore),
+    key_spec("zpopmax", -2, &[Write], zsets::zpopmax),
+    key_spec("zpopmin", -2, &[Write], zsets::zpopmin),
+    key_spec("zrandmember", -2, &[], zsets::zrandmember).with_cost(CostModel::Count),
+    key_spec("zrange", -4, &[], zsets::zrange),
+    key_spec("zrangebylex", -4, &[], zsets::zrangebylex),
+    key_spec("zrangebyscore", -4, &[], zsets::zrangebyscore),
+    key_spec("zrank", -3, &[], zsets::zrank),
+    key_spec("zrem", -3, &[Write], zsets::zrem),
+    key_spec("zremrangebylex", 4, &[Write], zsets::zremrangebylex),
+    key_spec("zremrangebyrank", 4, &[Write], zsets::zremrangebyrank),
+    key_spec("zremrangebyscore", 4, &[Write], zsets::zremrangebyscore),
+    key_spec("zrevrange", -4, &[], zsets::zrevrange),
+    key_spec("zrevrangebylex", -4, &[], zsets::zrevrangebylex),
+    key_spec("zrevrangebyscore", -4, &[], zsets::zrevrangebyscore),
+    key_spec("zrevrank", -3, &[], zsets::zrevrank),
+    key_spec("zscan", -3, &[], zsets::zscan).with_cost(CostModel::Pattern),
+    key_spec("zscore", 3, &[], zsets::zscore),
 ];
 
 /// `DEL`, which the server also runs as a part of other commands.
-pub const DEL: CommandSpec = key("del", -2, &[Write, Counter], keys::del)
-    .per_key(1, Sum)
-    .effect(|_| Deletes)
-    .range(Range::Del);
+pub const DEL: CommandSpec = key_spec("del", -2, &[Write, Counter], keys::del)
+    .multi_key(1, Sum)
+    .with_effect(|_| Deletes)
+    .sorted_range(Range::Del);
 /// `SMEMBERS`, which the server also runs as a part of other commands.
-pub const SMEMBERS: CommandSpec = key("smembers", 2, &[], sets::smembers).range(Range::SMembers);
+pub const SMEMBERS: CommandSpec =
+    key_spec("smembers", 2, &[], sets::smembers).sorted_range(Range::SMembers);
 /// `TYPE`, which the server also runs as a part of other commands.
-pub const TYPE: CommandSpec = key("type", 2, &[], keys::key_type).range(Range::Type);
+pub const TYPE: CommandSpec = key_spec("type", 2, &[], keys::key_type).sorted_range(Range::Type);
 
 /// Looks up a command by its case-insensitive name.
 #[must_use]
@@ -232,7 +234,7 @@ pub fn lookup(name: &[u8]) -> Option<&'static CommandSpec> {
 /// # Errors
 ///
 /// If the command is unknown, or the number of arguments is wrong.
-pub fn find(argv: &[Bytes]) -> Result<&'static CommandSpec, Reply> {
+pub fn lookup_and_check_arity(argv: &[Bytes]) -> Result<&'static CommandSpec, Reply> {
     let named = argv.first().and_then(|name| lookup(name));
     let named = named.ok_or_else(|| unknown_command(argv))?;
     let same_key = named.if_same_key.filter(|_| argv.get(1) == argv.get(2));
@@ -255,14 +257,14 @@ fn unknown_command(argv: &[Bytes]) -> Reply {
     ))
 }
 
-const FIRST: KeyPositions = KeyPositions::Range { last: 1, step: 1 };
-const FIRST_TWO: KeyPositions = KeyPositions::Range { last: 2, step: 1 };
-const ALL: KeyPositions = KeyPositions::Range { last: -1, step: 1 };
-const ALL_BUT_LAST: KeyPositions = KeyPositions::Range { last: -2, step: 1 };
-const PAIRS: KeyPositions = KeyPositions::Range { last: -1, step: 2 };
+const ONE_KEY: KeyPositions = KeyPositions::Range { last: 1, step: 1 };
+const TWO_KEYS: KeyPositions = KeyPositions::Range { last: 2, step: 1 };
+const ALL_KEYS: KeyPositions = KeyPositions::Range { last: -1, step: 1 };
+const KEYS_EXCEPT_LAST: KeyPositions = KeyPositions::Range { last: -2, step: 1 };
+const KEY_VALUE_PAIRS: KeyPositions = KeyPositions::Range { last: -1, step: 2 };
 
 /// Creates a row with defaults. It requires database access, so that no command is public by mistake.
-const fn row(
+const fn default_spec(
     name: &'static str,
     arity: i32,
     flags: &'static [Flag],
@@ -275,112 +277,116 @@ const fn row(
         handler,
         keys: KeyPositions::None,
         scope: AccessScope::Database,
-        sorted_support: SortedSupport::Unsupported,
+        sorted_support: SortedBucketSupport::Unsupported,
         cost: CostModel::Linear,
         effect: |_| KeyEffect::NeedsValue,
         if_same_key: None,
     }
 }
 
-const fn key(
+const fn key_spec(
     name: &'static str,
     arity: i32,
     flags: &'static [Flag],
     apply: CommandFn,
 ) -> CommandSpec {
-    row(name, arity, flags, Handler::Key(apply, One)).keys(FIRST)
+    default_spec(name, arity, flags, Handler::Key(apply, One)).with_keys(ONE_KEY)
 }
 
-/// Like `key`, for a string command, which behaves the same in a sorted bucket.
-const fn string(
+/// Like `key_spec`, for a string command, which behaves the same in a sorted bucket.
+const fn string_spec(
     name: &'static str,
     arity: i32,
     flags: &'static [Flag],
     apply: CommandFn,
 ) -> CommandSpec {
     CommandSpec {
-        sorted_support: SortedSupport::Unchanged,
-        ..key(name, arity, flags, apply)
+        sorted_support: SortedBucketSupport::Unchanged,
+        ..key_spec(name, arity, flags, apply)
     }
 }
 
-const fn keyspace(
+const fn keyspace_spec(
     name: &'static str,
     arity: i32,
     flags: &'static [Flag],
     command: Keyspace,
 ) -> CommandSpec {
-    row(name, arity, flags, Handler::Keyspace(command))
+    default_spec(name, arity, flags, Handler::Keyspace(command))
 }
 
-const fn server(
+const fn server_spec(
     name: &'static str,
     arity: i32,
     flags: &'static [Flag],
     command: Server,
 ) -> CommandSpec {
-    row(name, arity, flags, Handler::Server(command))
+    default_spec(name, arity, flags, Handler::Server(command))
 }
 
-const fn pop(name: &'static str, pop: BlockingPop) -> CommandSpec {
-    row(name, -3, &[Write], Handler::Pop(pop)).keys(ALL_BUT_LAST)
+const fn blocking_pop_spec(name: &'static str, pop: BlockingPop) -> CommandSpec {
+    default_spec(name, -3, &[Write], Handler::Pop(pop)).with_keys(KEYS_EXCEPT_LAST)
 }
 
-const fn script(name: &'static str, flags: &'static [Flag], source: ScriptSource) -> CommandSpec {
-    row(name, -3, flags, Handler::Script(source)).keys(Counted(2))
+const fn script_spec(
+    name: &'static str,
+    flags: &'static [Flag],
+    source: ScriptSource,
+) -> CommandSpec {
+    default_spec(name, -3, flags, Handler::Script(source)).with_keys(Counted(2))
 }
 
-const fn subscribe(name: &'static str, topic: Topic) -> CommandSpec {
+const fn subscribe_spec(name: &'static str, topic: SubscriptionKind) -> CommandSpec {
     let handler = Handler::Subscription(SubscriptionChange::Subscribe(topic));
-    row(name, -2, &[WhileSubscribed, NoMulti], handler).scope(AccessScope::Channels)
+    default_spec(name, -2, &[WhileSubscribed, NoMulti], handler).with_access(AccessScope::Channels)
 }
 
-const fn unsubscribe(name: &'static str, topic: Topic) -> CommandSpec {
+const fn unsubscribe_spec(name: &'static str, topic: SubscriptionKind) -> CommandSpec {
     let handler = Handler::Subscription(SubscriptionChange::Unsubscribe(topic));
-    row(name, -1, &[WhileSubscribed, NoMulti], handler).scope(Public)
+    default_spec(name, -1, &[WhileSubscribed, NoMulti], handler).with_access(Public)
 }
 
-const fn cross_key(name: &'static str, keys: KeyPositions) -> CommandSpec {
-    row(name, -3, &[Write], Handler::CrossKey).keys(keys)
+const fn cross_key_spec(name: &'static str, keys: KeyPositions) -> CommandSpec {
+    default_spec(name, -3, &[Write], Handler::CrossKey).with_keys(keys)
 }
 
 impl CommandSpec {
     /// Makes the command take any number of keys, with `step` arguments each.
-    const fn per_key(mut self, step: u8, joined: ReplyJoin) -> Self {
+    const fn multi_key(mut self, step: u8, joined: ReplyCombiner) -> Self {
         let Handler::Key(_, split) = &mut self.handler else {
             panic!("only a command on a key's value can be split");
         };
         *split = Each(step, joined);
-        self.keys(KeyPositions::Range { last: -1, step })
+        self.with_keys(KeyPositions::Range { last: -1, step })
     }
 
-    const fn keys(self, keys: KeyPositions) -> Self {
+    const fn with_keys(self, keys: KeyPositions) -> Self {
         Self { keys, ..self }
     }
 
-    const fn scope(self, scope: AccessScope) -> Self {
+    const fn with_access(self, scope: AccessScope) -> Self {
         Self { scope, ..self }
     }
 
-    const fn cost(self, cost: CostModel) -> Self {
+    const fn with_cost(self, cost: CostModel) -> Self {
         Self { cost, ..self }
     }
 
-    const fn effect(self, effect: fn(&[Bytes]) -> KeyEffect) -> Self {
+    const fn with_effect(self, effect: fn(&[Bytes]) -> KeyEffect) -> Self {
         Self { effect, ..self }
     }
 
-    const fn items(mut self, command: Item, split: ArgSplit) -> Self {
-        self.sorted_support = SortedSupport::Items(command, split);
+    const fn sorted_items(mut self, command: Item, split: ArgSplit) -> Self {
+        self.sorted_support = SortedBucketSupport::Items(command, split);
         self
     }
 
-    const fn range(mut self, command: Range) -> Self {
-        self.sorted_support = SortedSupport::Range(command);
+    const fn sorted_range(mut self, command: Range) -> Self {
+        self.sorted_support = SortedBucketSupport::Range(command);
         self
     }
 
-    const fn same_key(mut self, command: &'static Self) -> Self {
+    const fn when_same_key(mut self, command: &'static Self) -> Self {
         self.if_same_key = Some(command);
         self
     }
@@ -401,8 +407,8 @@ mod tests {
         let argv = |text: &'static str| -> Argv {
             text.split(' ').map(|word| word.as_bytes().into()).collect()
         };
-        assert_eq!(find(&argv("GeT a")).unwrap().name, "get");
-        let error = |text| match find(&argv(text)) {
+        assert_eq!(lookup_and_check_arity(&argv("GeT a")).unwrap().name, "get");
+        let error = |text| match lookup_and_check_arity(&argv(text)) {
             Err(Reply::Error(error)) => error,
             other => panic!("{other:?}"),
         };
@@ -424,26 +430,28 @@ mod tests {
         };
         let elements = ["a", "b", "c"].map(Bytes::from);
         let mut entry = KeyState::default();
-        entry.store(Value::List(elements.into()));
+        entry.set_value(Value::List(elements.into()));
         let mut run = |text: &str| {
             let argv = argv(text);
-            let Handler::Key(apply, _) = find(&argv).unwrap().handler else {
+            let Handler::Key(apply, _) = lookup_and_check_arity(&argv).unwrap().handler else {
                 panic!("{text} changes two keys");
             };
             apply(&mut entry, &argv[2..], &mut Env::new(0))
         };
-        assert_eq!(run("RPOPLPUSH l l"), Ok(Reply::text("c")));
-        assert_eq!(run("LMOVE l l LEFT right"), Ok(Reply::text("c")));
-        assert_eq!(run("LMOVE l l right RIGHT"), Ok(Reply::text("c")));
+        assert_eq!(run("RPOPLPUSH l l"), Ok(Reply::bulk_text("c")));
+        assert_eq!(run("LMOVE l l LEFT right"), Ok(Reply::bulk_text("c")));
+        assert_eq!(run("LMOVE l l right RIGHT"), Ok(Reply::bulk_text("c")));
         assert!(run("LMOVE l l up down").is_err());
         assert_eq!(
             run("LRANGE l 0 -1"),
-            Ok(Reply::strings(&["a", "b", "c"].map(Bytes::from)))
+            Ok(Reply::bulk_array(&["a", "b", "c"].map(Bytes::from)))
         );
         assert!(matches!(
-            find(&argv("RPOPLPUSH l m")).unwrap().handler,
+            lookup_and_check_arity(&argv("RPOPLPUSH l m"))
+                .unwrap()
+                .handler,
             Handler::CrossKey
         ));
-        assert!(find(&argv("LMOVE l l LEFT")).is_err());
+        assert!(lookup_and_check_arity(&argv("LMOVE l l LEFT")).is_err());
     }
 }

@@ -4,7 +4,7 @@ use std::slice::Iter;
 
 use bytes::Bytes;
 
-use super::{Args, CmdResult, Env, integer, integer_at, is_keyword, syntax_error};
+use super::{Args, CmdResult, Env, integer_arg, integer_at, is_keyword, syntax_error};
 use crate::{
     resp::Reply,
     value::{KeyState, Value},
@@ -15,17 +15,17 @@ use crate::{
 pub(crate) struct ExpiryOption(Option<u64>);
 
 impl ExpiryOption {
-    pub(crate) const fn is_given(self) -> bool {
+    pub(crate) const fn has_expiry(self) -> bool {
         self.0.is_some()
     }
 
     /// The expiry time in Unix milliseconds, if the options set one.
-    pub(crate) const fn at_ms(self) -> Option<u64> {
+    pub(crate) const fn expires_at_ms(self) -> Option<u64> {
         self.0
     }
 
     /// Parses one expiry option and its value. Returns false if the option is not about expiry.
-    pub(crate) fn parse_next(
+    pub(crate) fn parse_expiry_option(
         &mut self,
         option: &Bytes,
         args: &mut Iter<'_, Bytes>,
@@ -41,10 +41,10 @@ impl ExpiryOption {
         let unit = units
             .into_iter()
             .find(|(name, ..)| is_keyword(option, name));
-        let Some((_, factor, is_relative)) = unit.filter(|_| !self.is_given()) else {
+        let Some((_, factor, is_relative)) = unit.filter(|_| !self.has_expiry()) else {
             return Ok(false);
         };
-        let time = integer(args.next().ok_or_else(syntax_error)?)?;
+        let time = integer_arg(args.next().ok_or_else(syntax_error)?)?;
         let base = if is_relative { env.now_ms()? } else { 0 };
         let at = (time > 0)
             .then(|| absolute_ms(time, factor, base))
@@ -63,11 +63,11 @@ fn absolute_ms(time: i64, factor: i64, base: u64) -> Option<u64> {
 }
 
 pub(crate) fn del(entry: &mut KeyState, _: Args<'_>, _: &mut Env) -> CmdResult {
-    Ok(Reply::flag(entry.delete()))
+    Ok(Reply::from_bool(entry.delete()))
 }
 
 pub(crate) fn exists(entry: &mut KeyState, _: Args<'_>, _: &mut Env) -> CmdResult {
-    Ok(Reply::flag(entry.value.is_some()))
+    Ok(Reply::from_bool(entry.value.is_some()))
 }
 
 pub(crate) fn key_type(entry: &mut KeyState, _: Args<'_>, _: &mut Env) -> CmdResult {
@@ -76,7 +76,7 @@ pub(crate) fn key_type(entry: &mut KeyState, _: Args<'_>, _: &mut Env) -> CmdRes
     ))
 }
 
-fn expire_at(
+fn run_expire_command(
     entry: &mut KeyState,
     args: Args<'_>,
     env: &Env,
@@ -121,7 +121,7 @@ fn expire_at(
         || (if_later && current.is_none_or(|current| at <= current))
         || (if_sooner && current.is_some_and(|current| current <= at));
     if rejected {
-        return Ok(Reply::flag(false));
+        return Ok(Reply::from_bool(false));
     }
     if at <= now_ms {
         entry.delete();
@@ -129,23 +129,23 @@ fn expire_at(
         entry.changed = true;
         entry.expires_at_ms = Some(at);
     }
-    Ok(Reply::flag(true))
+    Ok(Reply::from_bool(true))
 }
 
 pub(crate) fn expire(entry: &mut KeyState, args: Args<'_>, env: &mut Env) -> CmdResult {
-    expire_at(entry, args, env, "expire", 1_000, true)
+    run_expire_command(entry, args, env, "expire", 1_000, true)
 }
 
 pub(crate) fn pexpire(entry: &mut KeyState, args: Args<'_>, env: &mut Env) -> CmdResult {
-    expire_at(entry, args, env, "pexpire", 1, true)
+    run_expire_command(entry, args, env, "pexpire", 1, true)
 }
 
 pub(crate) fn expireat(entry: &mut KeyState, args: Args<'_>, env: &mut Env) -> CmdResult {
-    expire_at(entry, args, env, "expireat", 1_000, false)
+    run_expire_command(entry, args, env, "expireat", 1_000, false)
 }
 
 pub(crate) fn pexpireat(entry: &mut KeyState, args: Args<'_>, env: &mut Env) -> CmdResult {
-    expire_at(entry, args, env, "pexpireat", 1, false)
+    run_expire_command(entry, args, env, "pexpireat", 1, false)
 }
 
 /// Replies with the key's expiry time, converted by `time` from Unix milliseconds. As in Redis,
@@ -180,5 +180,5 @@ pub(crate) fn pexpiretime(entry: &mut KeyState, _: Args<'_>, _: &mut Env) -> Cmd
 pub(crate) fn persist(entry: &mut KeyState, _: Args<'_>, _: &mut Env) -> CmdResult {
     let had_expiry = entry.value.is_some() && entry.expires_at_ms.take().is_some();
     entry.changed |= had_expiry;
-    Ok(Reply::flag(had_expiry))
+    Ok(Reply::from_bool(had_expiry))
 }

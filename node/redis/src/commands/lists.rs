@@ -6,8 +6,8 @@ use bytes::Bytes;
 
 use super::{
     Args, CmdResult, Env,
-    collection::{edit, view},
-    index_range, integer, integer_at, is_keyword, optional_count, syntax_error,
+    collection_access::{borrow_as, edit_as},
+    index_range, integer_arg, integer_at, is_keyword, optional_count, syntax_error,
 };
 use crate::{
     resp::Reply,
@@ -45,7 +45,7 @@ impl Side {
 }
 
 /// Returns the position for a list index. Negative indices count from the end.
-fn position(index: i64, len: usize) -> Option<usize> {
+fn resolve_index(index: i64, len: usize) -> Option<usize> {
     let length = i64::try_from(len).ok()?;
     let position = if index < 0 { index + length } else { index };
     usize::try_from(position)
@@ -54,18 +54,18 @@ fn position(index: i64, len: usize) -> Option<usize> {
 }
 
 fn push(entry: &mut KeyState, items: Args<'_>, side: Side) -> CmdResult {
-    let mut elements = edit::<Elements>(entry)?;
+    let mut elements = edit_as::<Elements>(entry)?;
     for item in items {
         side.push(&mut elements, item.clone());
     }
     let length = elements.len();
-    elements.store();
-    Ok(Reply::count(length))
+    elements.commit_edit();
+    Ok(Reply::from_count(length))
 }
 
 fn push_if_exists(entry: &mut KeyState, items: Args<'_>, side: Side) -> CmdResult {
     if entry.value.is_none() {
-        return Ok(Reply::count(0));
+        return Ok(Reply::from_count(0));
     }
     push(entry, items, side)
 }
@@ -92,19 +92,19 @@ fn pop(entry: &mut KeyState, args: Args<'_>, side: Side) -> CmdResult {
         return Err(Reply::wrong_arity(name));
     }
     let count = optional_count(args)?;
-    let mut elements = edit::<Elements>(entry)?;
+    let mut elements = edit_as::<Elements>(entry)?;
     if elements.is_empty() {
         return Ok(count.map_or(Reply::Nil, |_| Reply::NilArray));
     }
     let take = |_| side.pop(&mut elements);
     let taken: Vec<Bytes> = (0..count.unwrap_or(1)).map_while(take).collect();
     if !taken.is_empty() {
-        elements.store();
+        elements.commit_edit();
     }
     if count.is_none() {
-        return Ok(Reply::or_nil(taken.first()));
+        return Ok(Reply::bulk_or_nil(taken.first()));
     }
-    Ok(Reply::strings(&taken))
+    Ok(Reply::bulk_array(&taken))
 }
 
 pub(crate) fn lpop(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
@@ -117,12 +117,12 @@ pub(crate) fn rpop(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResu
 
 /// Pops an element from one end of a list, and pushes it onto an end of the same list.
 fn rotate(entry: &mut KeyState, from: Side, to: Side) -> CmdResult {
-    let mut elements = edit::<Elements>(entry)?;
+    let mut elements = edit_as::<Elements>(entry)?;
     let Some(element) = from.pop(&mut elements) else {
         return Ok(Reply::Nil);
     };
     to.push(&mut elements, element.clone());
-    elements.store();
+    elements.commit_edit();
     Ok(Reply::Bulk(element))
 }
 
@@ -136,14 +136,14 @@ pub(crate) fn rpoplpush(entry: &mut KeyState, _: Args<'_>, _: &mut Env) -> CmdRe
 }
 
 pub(crate) fn llen(entry: &mut KeyState, _: Args<'_>, _: &mut Env) -> CmdResult {
-    Ok(Reply::count(view::<Elements>(entry)?.len()))
+    Ok(Reply::from_count(borrow_as::<Elements>(entry)?.len()))
 }
 
 pub(crate) fn lindex(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
     let index = integer_at(args, 0)?;
-    let elements = view::<Elements>(entry)?;
-    let position = position(index, elements.len());
-    Ok(Reply::or_nil(
+    let elements = borrow_as::<Elements>(entry)?;
+    let position = resolve_index(index, elements.len());
+    Ok(Reply::bulk_or_nil(
         position.and_then(|position| elements.get(position)),
     ))
 }
@@ -151,8 +151,8 @@ pub(crate) fn lindex(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdRe
 pub(crate) fn lrange(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
     let start = integer_at(args, 0)?;
     let end = integer_at(args, 1)?;
-    let elements = view::<Elements>(entry)?;
-    Ok(Reply::strings(elements.range(index_range(
+    let elements = borrow_as::<Elements>(entry)?;
+    Ok(Reply::bulk_array(elements.range(index_range(
         start,
         end,
         elements.len(),
@@ -162,23 +162,23 @@ pub(crate) fn lrange(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdRe
 pub(crate) fn ltrim(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
     let start = integer_at(args, 0)?;
     let end = integer_at(args, 1)?;
-    let elements = view::<Elements>(entry)?;
+    let elements = borrow_as::<Elements>(entry)?;
     let kept = index_range(start, end, elements.len());
     if kept.len() < elements.len() {
-        entry.store(Value::List(elements.range(kept).cloned().collect()));
+        entry.set_value(Value::List(elements.range(kept).cloned().collect()));
     }
     Ok(Reply::OK)
 }
 
 pub(crate) fn lset(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
-    let mut elements = edit::<Elements>(entry)?;
+    let mut elements = edit_as::<Elements>(entry)?;
     if elements.is_empty() {
         return Err(Reply::error("no such key"));
     }
-    let position = position(integer_at(args, 0)?, elements.len());
+    let position = resolve_index(integer_at(args, 0)?, elements.len());
     let position = position.ok_or_else(|| Reply::error("index out of range"))?;
     elements[position] = args[1].clone();
-    elements.store();
+    elements.commit_edit();
     Ok(Reply::OK)
 }
 
@@ -187,22 +187,22 @@ pub(crate) fn linsert(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdR
     if !after && !is_keyword(&args[0], "before") {
         return Err(syntax_error());
     }
-    let mut elements = edit::<Elements>(entry)?;
+    let mut elements = edit_as::<Elements>(entry)?;
     if elements.is_empty() {
-        return Ok(Reply::count(0));
+        return Ok(Reply::from_count(0));
     }
     let Some(pivot) = elements.iter().position(|element| *element == args[1]) else {
         return Ok(Reply::Integer(-1));
     };
     elements.insert(pivot + usize::from(after), args[2].clone());
     let length = elements.len();
-    elements.store();
-    Ok(Reply::count(length))
+    elements.commit_edit();
+    Ok(Reply::from_count(length))
 }
 
 pub(crate) fn lrem(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
     let count = integer_at(args, 0)?;
-    let mut elements = edit::<Elements>(entry)?;
+    let mut elements = edit_as::<Elements>(entry)?;
     let max = match usize::try_from(count.unsigned_abs()) {
         Ok(0) | Err(_) => usize::MAX,
         Ok(max) => max,
@@ -221,9 +221,9 @@ pub(crate) fn lrem(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResu
         elements.retain(|element| keep(element));
     }
     if removed > 0 {
-        elements.store();
+        elements.commit_edit();
     }
-    Ok(Reply::count(removed))
+    Ok(Reply::from_count(removed))
 }
 
 pub(crate) fn lpos(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
@@ -232,7 +232,7 @@ pub(crate) fn lpos(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResu
     let mut max = usize::MAX;
     let mut options = args[1..].iter();
     while let Some(option) = options.next() {
-        let number = integer(options.next().ok_or_else(syntax_error)?)?;
+        let number = integer_arg(options.next().ok_or_else(syntax_error)?)?;
         let positive = |name: &str| {
             let message = format!("{name} can't be negative");
             usize::try_from(number).map_err(|_| Reply::error(&message))
@@ -255,7 +255,7 @@ pub(crate) fn lpos(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResu
             return Err(syntax_error());
         }
     }
-    let elements = view::<Elements>(entry)?;
+    let elements = borrow_as::<Elements>(entry)?;
     let skip = usize::try_from(rank.unsigned_abs() - 1).unwrap_or(usize::MAX);
     let limit = match count {
         None => 1,
@@ -272,9 +272,13 @@ pub(crate) fn lpos(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResu
         found.map(|(at, _)| at).collect()
     };
     if count.is_none() {
-        return Ok(found.first().map_or(Reply::Nil, |at| Reply::count(*at)));
+        return Ok(found
+            .first()
+            .map_or(Reply::Nil, |at| Reply::from_count(*at)));
     }
-    Ok(Reply::Array(found.into_iter().map(Reply::count).collect()))
+    Ok(Reply::Array(
+        found.into_iter().map(Reply::from_count).collect(),
+    ))
 }
 
 #[cfg(test)]
@@ -283,8 +287,8 @@ mod tests {
 
     #[test]
     fn negative_indices_count_from_end() {
-        assert_eq!(position(-1, 3), Some(2));
-        assert_eq!(position(-4, 3), None);
+        assert_eq!(resolve_index(-1, 3), Some(2));
+        assert_eq!(resolve_index(-4, 3), None);
         assert_eq!(index_range(-2, -1, 5), 3..5);
         assert_eq!(index_range(1, 0, 5), 1..1);
         assert_eq!(index_range(-100, 100, 5), 0..5);

@@ -6,8 +6,8 @@ use bytes::Bytes;
 
 use super::{
     Args, CmdResult, Env,
-    collection::{edit, view},
-    integer_at, optional_count, sample, scan_reply,
+    collection_access::{borrow_as, edit_as},
+    integer_at, optional_count, pick_random_elements, scan_reply,
 };
 use crate::{resp::Reply, value::KeyState};
 
@@ -18,73 +18,84 @@ fn bulk_replies(members: Members) -> Vec<Reply> {
 }
 
 pub(crate) fn sadd(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
-    let mut members = edit::<Members>(entry)?;
+    let mut members = edit_as::<Members>(entry)?;
     let before = members.len();
     members.extend(args.iter().cloned());
     let new = members.len() - before;
     if new > 0 {
-        members.store();
+        members.commit_edit();
     }
-    Ok(Reply::count(new))
+    Ok(Reply::from_count(new))
 }
 
 pub(crate) fn srem(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
-    let mut members = edit::<Members>(entry)?;
+    let mut members = edit_as::<Members>(entry)?;
     let removed = args.iter().filter(|member| members.remove(*member)).count();
     if removed > 0 {
-        members.store();
+        members.commit_edit();
     }
-    Ok(Reply::count(removed))
+    Ok(Reply::from_count(removed))
 }
 
 pub(crate) fn smembers(entry: &mut KeyState, _: Args<'_>, _: &mut Env) -> CmdResult {
     Ok(Reply::Set(bulk_replies(
-        view::<Members>(entry)?.into_owned(),
+        borrow_as::<Members>(entry)?.into_owned(),
     )))
 }
 
 pub(crate) fn scard(entry: &mut KeyState, _: Args<'_>, _: &mut Env) -> CmdResult {
-    Ok(Reply::count(view::<Members>(entry)?.len()))
+    Ok(Reply::from_count(borrow_as::<Members>(entry)?.len()))
 }
 
 pub(crate) fn sismember(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
-    Ok(Reply::flag(view::<Members>(entry)?.contains(&args[0])))
+    Ok(Reply::from_bool(
+        borrow_as::<Members>(entry)?.contains(&args[0]),
+    ))
 }
 
 pub(crate) fn smismember(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
-    let members = view::<Members>(entry)?;
+    let members = borrow_as::<Members>(entry)?;
     let flags = args
         .iter()
-        .map(|member| Reply::flag(members.contains(member)));
+        .map(|member| Reply::from_bool(members.contains(member)));
     Ok(Reply::Array(flags.collect()))
 }
 
 pub(crate) fn spop(entry: &mut KeyState, args: Args<'_>, env: &mut Env) -> CmdResult {
     let count = optional_count(args)?;
-    let mut members = edit::<Members>(entry)?;
+    let mut members = edit_as::<Members>(entry)?;
     let size = i64::try_from(count.unwrap_or(1)).unwrap_or(i64::MAX);
-    let drawn = sample(members.iter().cloned().collect(), size, env)?;
+    let drawn = pick_random_elements(members.iter().cloned().collect(), size, env)?;
     if !drawn.is_empty() {
         for member in &drawn {
             members.remove(member);
         }
-        members.store();
+        members.commit_edit();
     }
     if count.is_none() {
-        return Ok(Reply::or_nil(drawn.first()));
+        return Ok(Reply::bulk_or_nil(drawn.first()));
     }
     Ok(Reply::Set(drawn.into_iter().map(Reply::Bulk).collect()))
 }
 
 pub(crate) fn srandmember(entry: &mut KeyState, args: Args<'_>, env: &mut Env) -> CmdResult {
-    let all: Vec<Bytes> = view::<Members>(entry)?.into_owned().into_iter().collect();
+    let all: Vec<Bytes> = borrow_as::<Members>(entry)?
+        .into_owned()
+        .into_iter()
+        .collect();
     if args.is_empty() {
-        return Ok(Reply::or_nil(sample(all, 1, env)?.first()));
+        return Ok(Reply::bulk_or_nil(
+            pick_random_elements(all, 1, env)?.first(),
+        ));
     }
-    Ok(Reply::strings(&sample(all, integer_at(args, 0)?, env)?))
+    Ok(Reply::bulk_array(&pick_random_elements(
+        all,
+        integer_at(args, 0)?,
+        env,
+    )?))
 }
 
 pub(crate) fn sscan(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
-    let members = view::<Members>(entry)?.into_owned().into_iter();
+    let members = borrow_as::<Members>(entry)?.into_owned().into_iter();
     scan_reply(args, members.map(|member| (member, None)))
 }

@@ -3,7 +3,7 @@
 use bytes::{Bytes, BytesMut};
 
 use super::{
-    Args, CmdResult, Env, add_decimals, index_range, integer, integer_at, is_keyword,
+    Args, CmdResult, Env, add_decimals, index_range, integer_arg, integer_at, is_keyword,
     keys::ExpiryOption, parse_integer, syntax_error, wrong_type,
 };
 use crate::{
@@ -11,12 +11,12 @@ use crate::{
     value::{KeyState, Value},
 };
 
-fn too_large() -> Reply {
+fn too_large_error() -> Reply {
     Reply::error("string exceeds maximum allowed size (proto-max-bulk-len)")
 }
 
 /// The string of a key; none if the key does not exist.
-fn string(entry: &KeyState) -> Result<Option<&Bytes>, Reply> {
+fn string_value(entry: &KeyState) -> Result<Option<&Bytes>, Reply> {
     match &entry.value {
         None => Ok(None),
         Some(Value::String(bytes)) => Ok(Some(bytes)),
@@ -25,25 +25,25 @@ fn string(entry: &KeyState) -> Result<Option<&Bytes>, Reply> {
 }
 
 fn string_or_empty(entry: &KeyState) -> Result<Bytes, Reply> {
-    Ok(string(entry)?.cloned().unwrap_or_default())
+    Ok(string_value(entry)?.cloned().unwrap_or_default())
 }
 
-fn replace(entry: &mut KeyState, value: &Bytes) {
-    entry.store(Value::String(value.clone()));
+fn overwrite_and_clear_ttl(entry: &mut KeyState, value: &Bytes) {
+    entry.set_value(Value::String(value.clone()));
     entry.expires_at_ms = None;
 }
 
 pub(crate) fn get(entry: &mut KeyState, _: Args<'_>, _: &mut Env) -> CmdResult {
-    Ok(Reply::or_nil(string(entry)?))
+    Ok(Reply::bulk_or_nil(string_value(entry)?))
 }
 
 /// Reads a string for `MGET`: unlike in `GET`, a key that holds a collection counts as missing.
 pub(crate) fn get_or_nil(entry: &mut KeyState, _: Args<'_>, _: &mut Env) -> CmdResult {
-    Ok(string(entry).map_or(Reply::Nil, Reply::or_nil))
+    Ok(string_value(entry).map_or(Reply::Nil, Reply::bulk_or_nil))
 }
 
 pub(crate) fn set_plain(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
-    replace(entry, &args[0]);
+    overwrite_and_clear_ttl(entry, &args[0]);
     Ok(Reply::OK)
 }
 
@@ -64,26 +64,26 @@ pub(crate) fn set(entry: &mut KeyState, args: Args<'_>, env: &mut Env) -> CmdRes
             if_equal = Some(options.next().ok_or_else(syntax_error)?);
         } else if is_keyword(option, "get") {
             gets = true;
-        } else if is_keyword(option, "keepttl") && !expiry.is_given() {
+        } else if is_keyword(option, "keepttl") && !expiry.has_expiry() {
             keeps_ttl = true;
-        } else if keeps_ttl || !expiry.parse_next(option, &mut options, "set", env)? {
+        } else if keeps_ttl || !expiry.parse_expiry_option(option, &mut options, "set", env)? {
             return Err(syntax_error());
         }
     }
     let before = if gets {
-        Some(Reply::or_nil(string(entry)?))
+        Some(Reply::bulk_or_nil(string_value(entry)?))
     } else {
         None
     };
-    let differs = if_equal.is_some() && string(entry)? != if_equal;
+    let differs = if_equal.is_some() && string_value(entry)? != if_equal;
     if differs || (if_absent && entry.value.is_some()) || (if_present && entry.value.is_none()) {
         return Ok(before.unwrap_or(Reply::Nil));
     }
     let old_expiry = entry.expires_at_ms.filter(|_| keeps_ttl);
-    replace(entry, &args[0]);
+    overwrite_and_clear_ttl(entry, &args[0]);
     entry.expires_at_ms = old_expiry;
-    if expiry.is_given() {
-        entry.expire(expiry.at_ms(), env.time_ms);
+    if expiry.has_expiry() {
+        entry.set_expiry(expiry.expires_at_ms(), env.time_ms);
     }
     Ok(before.unwrap_or(Reply::OK))
 }
@@ -91,9 +91,9 @@ pub(crate) fn set(entry: &mut KeyState, args: Args<'_>, env: &mut Env) -> CmdRes
 pub(crate) fn setnx(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
     let is_new = entry.value.is_none();
     if is_new {
-        replace(entry, &args[0]);
+        overwrite_and_clear_ttl(entry, &args[0]);
     }
-    Ok(Reply::flag(is_new))
+    Ok(Reply::from_bool(is_new))
 }
 
 pub(crate) fn setex(entry: &mut KeyState, args: Args<'_>, env: &mut Env) -> CmdResult {
@@ -113,27 +113,27 @@ fn set_with_ttl(
 ) -> CmdResult {
     let mut expiry = ExpiryOption::default();
     let unit = Bytes::from_static(unit.as_bytes());
-    expiry.parse_next(&unit, &mut args[..1].iter(), name, env)?;
-    replace(entry, &args[1]);
-    entry.expires_at_ms = expiry.at_ms();
+    expiry.parse_expiry_option(&unit, &mut args[..1].iter(), name, env)?;
+    overwrite_and_clear_ttl(entry, &args[1]);
+    entry.expires_at_ms = expiry.expires_at_ms();
     Ok(Reply::OK)
 }
 
 pub(crate) fn getset(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
-    let before = Reply::or_nil(string(entry)?);
-    replace(entry, &args[0]);
+    let before = Reply::bulk_or_nil(string_value(entry)?);
+    overwrite_and_clear_ttl(entry, &args[0]);
     Ok(before)
 }
 
 pub(crate) fn getdel(entry: &mut KeyState, _: Args<'_>, _: &mut Env) -> CmdResult {
-    let before = Reply::or_nil(string(entry)?);
+    let before = Reply::bulk_or_nil(string_value(entry)?);
     entry.delete();
     Ok(before)
 }
 
 pub(crate) fn delifeq(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
-    let is_equal = string(entry)? == Some(&args[0]);
-    Ok(Reply::flag(is_equal && entry.delete()))
+    let is_equal = string_value(entry)? == Some(&args[0]);
+    Ok(Reply::from_bool(is_equal && entry.delete()))
 }
 
 pub(crate) fn getex(entry: &mut KeyState, args: Args<'_>, env: &mut Env) -> CmdResult {
@@ -141,15 +141,15 @@ pub(crate) fn getex(entry: &mut KeyState, args: Args<'_>, env: &mut Env) -> CmdR
     let mut persists = false;
     let mut options = args.iter();
     while let Some(option) = options.next() {
-        if is_keyword(option, "persist") && !expiry.is_given() {
+        if is_keyword(option, "persist") && !expiry.has_expiry() {
             persists = true;
-        } else if persists || !expiry.parse_next(option, &mut options, "getex", env)? {
+        } else if persists || !expiry.parse_expiry_option(option, &mut options, "getex", env)? {
             return Err(syntax_error());
         }
     }
-    let value = Reply::or_nil(string(entry)?);
-    if entry.value.is_some() && (expiry.is_given() || persists) {
-        entry.expire(expiry.at_ms(), env.time_ms);
+    let value = Reply::bulk_or_nil(string_value(entry)?);
+    if entry.value.is_some() && (expiry.has_expiry() || persists) {
+        entry.set_expiry(expiry.expires_at_ms(), env.time_ms);
     }
     Ok(value)
 }
@@ -158,16 +158,16 @@ pub(crate) fn append(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdRe
     let current = string_or_empty(entry)?;
     let length = current.len() + args[0].len();
     if length > ARGUMENT_BYTES_MAX {
-        return Err(too_large());
+        return Err(too_large_error());
     }
     if !args[0].is_empty() || entry.value.is_none() {
-        entry.store(Value::String([&current[..], &args[0][..]].concat().into()));
+        entry.set_value(Value::String([&current[..], &args[0][..]].concat().into()));
     }
-    Ok(Reply::count(length))
+    Ok(Reply::from_count(length))
 }
 
 pub(crate) fn strlen(entry: &mut KeyState, _: Args<'_>, _: &mut Env) -> CmdResult {
-    Ok(Reply::count(string_or_empty(entry)?.len()))
+    Ok(Reply::from_count(string_or_empty(entry)?.len()))
 }
 
 /// Like [`index_range`], but an end before the start of the string means its first byte, as in `GETRANGE`.
@@ -195,62 +195,62 @@ pub(crate) fn setrange(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> Cmd
     let offset = offset.map_err(|_| Reply::error("offset is out of range"))?;
     let current = string_or_empty(entry)?;
     if args[1].is_empty() {
-        return Ok(Reply::count(current.len()));
+        return Ok(Reply::from_count(current.len()));
     }
     let end = offset.saturating_add(args[1].len());
     if end > ARGUMENT_BYTES_MAX {
-        return Err(too_large());
+        return Err(too_large_error());
     }
     let mut current = BytesMut::from(&current[..]);
     current.resize(current.len().max(end), 0);
     current[offset..end].copy_from_slice(&args[1]);
     let length = current.len();
-    entry.store(Value::String(current.freeze()));
-    Ok(Reply::count(length))
+    entry.set_value(Value::String(current.freeze()));
+    Ok(Reply::from_count(length))
 }
 
-fn add(entry: &mut KeyState, by: i64) -> CmdResult {
-    let current = string(entry)?.map_or(Ok(0), integer)?;
+fn increment_by(entry: &mut KeyState, by: i64) -> CmdResult {
+    let current = string_value(entry)?.map_or(Ok(0), integer_arg)?;
     let sum = current.checked_add(by);
     let sum = sum.ok_or_else(|| Reply::error("increment or decrement would overflow"))?;
-    entry.store(Value::String(sum.to_string().into()));
+    entry.set_value(Value::String(sum.to_string().into()));
     Ok(Reply::Integer(sum))
 }
 
 pub(crate) fn incr(entry: &mut KeyState, _: Args<'_>, _: &mut Env) -> CmdResult {
-    add(entry, 1)
+    increment_by(entry, 1)
 }
 
 pub(crate) fn decr(entry: &mut KeyState, _: Args<'_>, _: &mut Env) -> CmdResult {
-    add(entry, -1)
+    increment_by(entry, -1)
 }
 
 pub(crate) fn incrby(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
-    add(entry, integer_at(args, 0)?)
+    increment_by(entry, integer_at(args, 0)?)
 }
 
 pub(crate) fn decrby(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
     let by = integer_at(args, 0)?.checked_neg();
-    add(
+    increment_by(
         entry,
         by.ok_or_else(|| Reply::error("decrement would overflow"))?,
     )
 }
 
 pub(crate) fn incrbyfloat(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
-    let sum = add_decimals(string(entry)?, &args[0], "value is not a valid float")?;
-    entry.store(Value::String(sum.clone()));
+    let sum = add_decimals(string_value(entry)?, &args[0], "value is not a valid float")?;
+    entry.set_value(Value::String(sum.clone()));
     Ok(Reply::Bulk(sum))
 }
 
-fn bit_offset(text: &Bytes) -> Result<usize, Reply> {
+fn parse_bit_offset(text: &Bytes) -> Result<usize, Reply> {
     let offset = parse_integer(text).and_then(|offset| u32::try_from(offset).ok());
     let offset = offset.and_then(|offset| usize::try_from(offset).ok());
     offset.ok_or_else(|| Reply::error("bit offset is not an integer or out of range"))
 }
 
 pub(crate) fn setbit(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
-    let offset = bit_offset(&args[0])?;
+    let offset = parse_bit_offset(&args[0])?;
     let bit = match &args[1][..] {
         b"0" => 0,
         b"1" => 1_u8,
@@ -260,18 +260,18 @@ pub(crate) fn setbit(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdRe
     let byte = offset / 8;
     let shift = 7 - offset % 8;
     if byte >= ARGUMENT_BYTES_MAX {
-        return Err(too_large());
+        return Err(too_large_error());
     }
     let mut current = BytesMut::from(&current[..]);
     current.resize(current.len().max(byte + 1), 0);
     let before = current[byte] >> shift & 1;
     current[byte] = current[byte] & !(1 << shift) | bit << shift;
-    entry.store(Value::String(current.freeze()));
+    entry.set_value(Value::String(current.freeze()));
     Ok(Reply::Integer(before.into()))
 }
 
 pub(crate) fn getbit(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
-    let offset = bit_offset(&args[0])?;
+    let offset = parse_bit_offset(&args[0])?;
     let current = string_or_empty(entry)?;
     let byte = current.get(offset / 8).copied().unwrap_or(0);
     Ok(Reply::Integer((byte >> (7 - offset % 8) & 1).into()))
@@ -286,22 +286,22 @@ pub(crate) fn bitcount(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> Cmd
             .sum::<usize>()
     };
     let (by_bit, range) = match args {
-        [] => return Ok(Reply::count(ones(&current))),
+        [] => return Ok(Reply::from_count(ones(&current))),
         [start, end] => (false, (start, end)),
         [start, end, unit] if is_keyword(unit, "bit") => (true, (start, end)),
         [start, end, unit] if is_keyword(unit, "byte") => (false, (start, end)),
         _ => return Err(syntax_error()),
     };
-    let start = integer(range.0)?;
-    let end = integer(range.1)?;
+    let start = integer_arg(range.0)?;
+    let end = integer_arg(range.1)?;
     if !by_bit {
-        return Ok(Reply::count(ones(
+        return Ok(Reply::from_count(ones(
             &current[substring_range(start, end, current.len())],
         )));
     }
     let bits = substring_range(start, end, current.len() * 8);
     let set = bits.filter(|bit| current[bit / 8] >> (7 - bit % 8) & 1 == 1);
-    Ok(Reply::count(set.count()))
+    Ok(Reply::from_count(set.count()))
 }
 
 #[cfg(test)]
@@ -321,17 +321,17 @@ mod tests {
         assert!(!entry.changed);
         assert_eq!(run(set, entry, "a"), Reply::OK);
         assert_eq!(run(set, entry, "b IFEQ x"), Reply::Nil);
-        assert_eq!(run(set, entry, "b IFEQ x GET"), Reply::text("a"));
+        assert_eq!(run(set, entry, "b IFEQ x GET"), Reply::bulk_text("a"));
         assert_eq!(run(set, entry, "b ifeq a PXAT 5"), Reply::OK);
         assert_eq!(entry.expires_at_ms, Some(5));
-        assert_eq!(run(set, entry, "c GET IFEQ b"), Reply::text("b"));
+        assert_eq!(run(set, entry, "c GET IFEQ b"), Reply::bulk_text("b"));
         for args in ["d IFEQ", "d IFEQ c NX", "d XX IFEQ c", "d IFEQ c IFEQ c"] {
             assert_eq!(run(set, entry, args), syntax_error(), "{args}");
         }
         assert_eq!(run(delifeq, entry, "b"), Reply::Integer(0));
         assert_eq!(run(delifeq, entry, "c"), Reply::Integer(1));
         assert_eq!(entry.value, None);
-        entry.store(Value::List([Bytes::from("a")].into()));
+        entry.set_value(Value::List([Bytes::from("a")].into()));
         assert_eq!(run(set, entry, "b IFEQ a"), wrong_type());
         assert_eq!(run(delifeq, entry, "a"), wrong_type());
     }

@@ -6,9 +6,9 @@ use bytes::Bytes;
 
 use super::{
     Args, CmdResult, Env,
-    collection::{edit, view},
-    index_range, integer, integer_at, is_keyword, optional_count, parse_float, sample, scan_reply,
-    syntax_error,
+    collection_access::{borrow_as, edit_as},
+    index_range, integer_arg, integer_at, is_keyword, optional_count, parse_float,
+    pick_random_elements, scan_reply, syntax_error,
 };
 use crate::{
     resp::Reply,
@@ -18,7 +18,7 @@ use crate::{
 type Scores = BTreeMap<Bytes, f64>;
 type RankedMembers = Vec<(Bytes, f64)>;
 
-fn ranked(members: Scores) -> RankedMembers {
+fn sorted_by_score(members: Scores) -> RankedMembers {
     let mut all: RankedMembers = members.into_iter().collect();
     // -0 and 0 are the same score.
     all.sort_by(|a, b| {
@@ -55,7 +55,7 @@ struct ZaddOptions {
 }
 
 impl ZaddOptions {
-    fn allows(self, before: Option<f64>, after: f64) -> bool {
+    fn allows_score_update(self, before: Option<f64>, after: f64) -> bool {
         before.map_or(!self.if_present, |before| {
             !self.if_absent
                 && (!self.if_greater || before < after)
@@ -101,7 +101,7 @@ pub(crate) fn zadd(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResu
     }
     let scores = pairs.chunks_exact(2).map(|pair| parse_score(&pair[0]));
     let scores: Vec<f64> = scores.collect::<Result<_, _>>()?;
-    let mut members = edit::<Scores>(entry)?;
+    let mut members = edit_as::<Scores>(entry)?;
     let mut new = 0;
     let mut changed = 0;
     let mut last = None;
@@ -115,7 +115,7 @@ pub(crate) fn zadd(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResu
         if after.is_nan() {
             return Err(Reply::error("resulting score is not a number (NaN)"));
         }
-        if !options.allows(before, after) {
+        if !options.allows_score_update(before, after) {
             continue;
         }
         last = Some(after);
@@ -124,12 +124,12 @@ pub(crate) fn zadd(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResu
         members.insert(pair[1].clone(), after);
     }
     if new + changed > 0 {
-        members.store();
+        members.commit_edit();
     }
     if increments {
         return Ok(last.map_or(Reply::Nil, Reply::Double));
     }
-    Ok(Reply::count(if counts_changes {
+    Ok(Reply::from_count(if counts_changes {
         new + changed
     } else {
         new
@@ -146,28 +146,28 @@ pub(crate) fn zincrby(entry: &mut KeyState, args: Args<'_>, env: &mut Env) -> Cm
 }
 
 pub(crate) fn zrem(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
-    let mut members = edit::<Scores>(entry)?;
+    let mut members = edit_as::<Scores>(entry)?;
     let removed = args
         .iter()
         .filter(|member| members.remove(*member).is_some());
     let removed = removed.count();
     if removed > 0 {
-        members.store();
+        members.commit_edit();
     }
-    Ok(Reply::count(removed))
+    Ok(Reply::from_count(removed))
 }
 
 pub(crate) fn zcard(entry: &mut KeyState, _: Args<'_>, _: &mut Env) -> CmdResult {
-    Ok(Reply::count(view::<Scores>(entry)?.len()))
+    Ok(Reply::from_count(borrow_as::<Scores>(entry)?.len()))
 }
 
 pub(crate) fn zscore(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
-    let score = view::<Scores>(entry)?.get(&args[0]).copied();
+    let score = borrow_as::<Scores>(entry)?.get(&args[0]).copied();
     Ok(score.map_or(Reply::Nil, Reply::Double))
 }
 
 pub(crate) fn zmscore(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
-    let members = view::<Scores>(entry)?;
+    let members = borrow_as::<Scores>(entry)?;
     let score = |member| {
         members
             .get(member)
@@ -183,7 +183,7 @@ fn rank(entry: &KeyState, args: Args<'_>, reverse: bool) -> CmdResult {
         [_, option] if is_keyword(option, "withscore") => true,
         _ => return Err(syntax_error()),
     };
-    let all = ranked(view::<Scores>(entry)?.into_owned());
+    let all = sorted_by_score(borrow_as::<Scores>(entry)?.into_owned());
     let Some(at) = all.iter().position(|(member, _)| *member == args[0]) else {
         return Ok(if with_score {
             Reply::NilArray
@@ -191,7 +191,7 @@ fn rank(entry: &KeyState, args: Args<'_>, reverse: bool) -> CmdResult {
             Reply::Nil
         });
     };
-    let rank = Reply::count(if reverse { all.len() - 1 - at } else { at });
+    let rank = Reply::from_count(if reverse { all.len() - 1 - at } else { at });
     if with_score {
         return Ok(Reply::Array(vec![rank, Reply::Double(all[at].1)]));
     }
@@ -215,7 +215,7 @@ enum RangeBy {
 }
 
 /// Returns the indices of a range among the members in ascending order.
-fn range(
+fn resolve_range(
     all: &RankedMembers,
     by: RangeBy,
     min: &Bytes,
@@ -223,7 +223,7 @@ fn range(
 ) -> Result<Range<usize>, Reply> {
     let (start, end) = match by {
         RangeBy::Rank => {
-            return Ok(index_range(integer(min)?, integer(max)?, all.len()));
+            return Ok(index_range(integer_arg(min)?, integer_arg(max)?, all.len()));
         }
         RangeBy::Score => {
             let bound = |text: &Bytes| {
@@ -278,7 +278,7 @@ fn range_reply(
         if is_keyword(option, "withscores") {
             with_scores = true;
         } else if is_keyword(option, "limit") {
-            let mut number = || integer(options.next().ok_or_else(syntax_error)?);
+            let mut number = || integer_arg(options.next().ok_or_else(syntax_error)?);
             limit = Some((number()?, number()?));
         } else if is_zrange && is_keyword(option, "rev") {
             reverse = true;
@@ -299,13 +299,13 @@ fn range_reply(
         let message = "syntax error, WITHSCORES not supported in combination with BYLEX";
         return Err(Reply::error(message));
     }
-    let mut all = ranked(view::<Scores>(entry)?.into_owned());
+    let mut all = sorted_by_score(borrow_as::<Scores>(entry)?.into_owned());
     let mut chosen = if by == RangeBy::Rank {
         if reverse {
             all.reverse();
         }
-        let index_range = range(&all, by, &args[0], &args[1])?;
-        all[index_range].to_vec()
+        let indices = resolve_range(&all, by, &args[0], &args[1])?;
+        all[indices].to_vec()
     } else {
         // In reverse, the first bound is the greater one.
         let (min, max) = if reverse {
@@ -313,8 +313,8 @@ fn range_reply(
         } else {
             (&args[0], &args[1])
         };
-        let index_range = range(&all, by, min, max)?;
-        let mut chosen = all[index_range].to_vec();
+        let indices = resolve_range(&all, by, min, max)?;
+        let mut chosen = all[indices].to_vec();
         if reverse {
             chosen.reverse();
         }
@@ -355,8 +355,10 @@ pub(crate) fn zrevrangebylex(entry: &mut KeyState, args: Args<'_>, _: &mut Env) 
 }
 
 fn count_range(entry: &KeyState, args: Args<'_>, by: RangeBy) -> CmdResult {
-    let all = ranked(view::<Scores>(entry)?.into_owned());
-    Ok(Reply::count(range(&all, by, &args[0], &args[1])?.len()))
+    let all = sorted_by_score(borrow_as::<Scores>(entry)?.into_owned());
+    Ok(Reply::from_count(
+        resolve_range(&all, by, &args[0], &args[1])?.len(),
+    ))
 }
 
 pub(crate) fn zcount(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
@@ -368,13 +370,13 @@ pub(crate) fn zlexcount(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> Cm
 }
 
 fn remove_range(entry: &mut KeyState, args: Args<'_>, by: RangeBy) -> CmdResult {
-    let mut all = ranked(view::<Scores>(entry)?.into_owned());
-    let index_range = range(&all, by, &args[0], &args[1])?;
-    let removed = all.drain(index_range).count();
+    let mut all = sorted_by_score(borrow_as::<Scores>(entry)?.into_owned());
+    let indices = resolve_range(&all, by, &args[0], &args[1])?;
+    let removed = all.drain(indices).count();
     if removed > 0 {
-        entry.store(Value::Zset(all.into_iter().collect()));
+        entry.set_value(Value::Zset(all.into_iter().collect()));
     }
-    Ok(Reply::count(removed))
+    Ok(Reply::from_count(removed))
 }
 
 pub(crate) fn zremrangebyrank(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
@@ -392,13 +394,13 @@ pub(crate) fn zremrangebylex(entry: &mut KeyState, args: Args<'_>, _: &mut Env) 
 fn pop(entry: &mut KeyState, args: Args<'_>, greatest: bool) -> CmdResult {
     let count = optional_count(args)?;
     let limit = count.unwrap_or(1);
-    let mut all = ranked(view::<Scores>(entry)?.into_owned());
+    let mut all = sorted_by_score(borrow_as::<Scores>(entry)?.into_owned());
     if greatest {
         all.reverse();
     }
     let taken: RankedMembers = all.drain(..limit.min(all.len())).collect();
     if !taken.is_empty() {
-        entry.store(Value::Zset(all.into_iter().collect()));
+        entry.set_value(Value::Zset(all.into_iter().collect()));
     }
     match (count, taken.first()) {
         (None, Some((member, score))) => {
@@ -418,25 +420,25 @@ pub(crate) fn zpopmax(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdR
 }
 
 pub(crate) fn zrandmember(entry: &mut KeyState, args: Args<'_>, env: &mut Env) -> CmdResult {
-    let all = ranked(view::<Scores>(entry)?.into_owned());
+    let all = sorted_by_score(borrow_as::<Scores>(entry)?.into_owned());
     let with_scores = match args {
         [] => {
-            let one = sample(all, 1, env)?.pop();
-            return Ok(Reply::or_nil(one.map(|(member, _)| member).as_ref()));
+            let one = pick_random_elements(all, 1, env)?.pop();
+            return Ok(Reply::bulk_or_nil(one.map(|(member, _)| member).as_ref()));
         }
         [_] => false,
         [_, option] if is_keyword(option, "withscores") => true,
         _ => return Err(syntax_error()),
     };
     Ok(members_reply(
-        sample(all, integer_at(args, 0)?, env)?,
+        pick_random_elements(all, integer_at(args, 0)?, env)?,
         with_scores,
     ))
 }
 
 pub(crate) fn zscan(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
-    let members = view::<Scores>(entry)?.into_owned().into_iter();
-    let score_reply = |score: f64| Reply::text(crate::resp::format_double(score));
+    let members = borrow_as::<Scores>(entry)?.into_owned().into_iter();
+    let score_reply = |score: f64| Reply::bulk_text(crate::resp::format_double(score));
     scan_reply(
         args,
         members.map(|(member, score)| (member, Some(score_reply(score)))),
@@ -453,7 +455,7 @@ mod tests {
             .map(|at| (Bytes::from(vec![b'a' + at]), f64::from(at)))
             .collect();
         let of = |by, min: &'static str, max: &'static str| {
-            range(
+            resolve_range(
                 &all,
                 by,
                 &Bytes::from_static(min.as_bytes()),

@@ -12,7 +12,7 @@ use proptest::prelude::*;
 use quorate_wire::Version;
 
 use super::*;
-use crate::{Deadline, command::find, resp::Encoder};
+use crate::{Deadline, command::lookup_and_check_arity, resp::Encoder};
 
 const VALUE_BYTES_MAX: usize = 10_000;
 
@@ -95,10 +95,10 @@ impl FakeStrongKey {
 
 fn job(waiter: usize, text: &str) -> Submission<usize> {
     let words: Vec<Bytes> = text.split(' ').map(|word| word.to_owned().into()).collect();
-    let command = find(&words).unwrap();
+    let command = lookup_and_check_arity(&words).unwrap();
     Submission {
         waiter,
-        steps: vec![command.step(&words[2..]).unwrap()],
+        steps: vec![command.to_key_command(&words[2..]).unwrap()],
         watched_version: None,
     }
 }
@@ -250,7 +250,7 @@ fn large_batches_values_and_patterns_are_not_cheap() {
             value: Some(vec![0; bytes].into()),
             ..FakeStrongKey::default()
         };
-        queue.is_cheap(Some(&register.respond(&read)))
+        queue.can_advance_inline(Some(&register.respond(&read)))
     };
     assert!(is_cheap("bitcount k", 1, 10_000));
     assert!(!is_cheap("bitcount k", 100, 10_000));
@@ -302,7 +302,7 @@ fn siblings_and_corrupt_values_allow_only_delete() {
 /// Formats a reply as one line of simplified RESP.
 fn format_reply(reply: &Reply) -> String {
     let mut out = BytesMut::new();
-    Encoder::new(reply.clone(), 2).fill(&mut out, usize::MAX);
+    Encoder::new(reply.clone(), 2).encode_next_chunk(&mut out, usize::MAX);
     let text = String::from_utf8_lossy(&out).into_owned();
     let lines = text.split_terminator("\r\n");
     // Omit the RESP length lines, except for those that mean nil.
@@ -477,14 +477,14 @@ fn set_with_ttl_fails_until_clock_is_synchronized() {
     }
     assert_eq!(
         progress.done,
-        [(0, Ok(Some(vec![crate::clock_unsynced()])))]
+        [(0, Ok(Some(vec![crate::clock_unsynced_error()])))]
     );
     assert_eq!(register.value, None);
 }
 
 #[test]
 fn endless_write_conflicts_end_with_tryagain() {
-    for (step_ms, attempts) in [(0, CONFLICTS_MAX + 1), (2_000, 4)] {
+    for (step_ms, attempts) in [(0, CONFLICT_RETRIES_MAX + 1), (2_000, 4)] {
         let mut register = FakeStrongKey::default();
         let mut env = Env::new(1);
         env.time_ms = Some(1_000);
@@ -500,7 +500,7 @@ fn endless_write_conflicts_end_with_tryagain() {
         }
         let error = format_reply(progress.done[0].1.as_ref().unwrap_err());
         assert!(error.contains("TRYAGAIN") && error.contains("nothing was applied"));
-        assert_eq!((queue.conflicts(), register.value), (attempts, None));
+        assert_eq!((queue.conflict_count(), register.value), (attempts, None));
     }
 }
 
@@ -513,7 +513,7 @@ fn unsent_write_is_recomputed_after_new_read() {
     let read = queue.advance(None, &mut env).request.unwrap();
     queue.advance(Some(register.respond(&read)), &mut env);
     run(&mut register, &["RPUSH k a"]);
-    let read = queue.read_again().unwrap();
+    let read = queue.discard_write_and_reread().unwrap();
     let write = queue.advance(Some(register.respond(&read)), &mut env);
     let progress = queue.advance(Some(register.respond(&write.request.unwrap())), &mut env);
     assert_eq!(progress.done, [(0, Ok(Some(vec![Reply::Integer(2)])))]);
@@ -522,7 +522,7 @@ fn unsent_write_is_recomputed_after_new_read() {
 #[test]
 fn reply_limit_aborts_transaction_and_splits_batch() {
     let mebibyte = Bytes::from(vec![b'x'; 1 << 20]);
-    let large = KeyCommand::custom(false, 0, move |_, _| Reply::Bulk(mebibyte.clone()));
+    let large = KeyCommand::from_closure(false, 0, move |_, _| Reply::Bulk(mebibyte.clone()));
     let count = (REPLIES_BYTES_MAX >> 20) + 2;
     let mut queue = KeyQueue::new("redis".to_owned(), "k".into(), Mode::Strong);
     let mut transaction = job(0, "append k lost");
@@ -570,18 +570,18 @@ fn until_deferred(
     queue: &mut KeyQueue<usize>,
     register: &mut FakeStrongKey,
     mut response: Option<Response>,
-    alarm: Option<&Arc<ManualDeadline>>,
+    deadline: Option<&Arc<ManualDeadline>>,
 ) -> (FinishedJobs, Option<(DeferReason, Request)>) {
     let mut env = Env::new(1);
     let mut done = Vec::new();
     loop {
-        env.deadline = alarm.map(|alarm| {
-            alarm.0.store(false, Ordering::Relaxed);
-            alarm.clone() as _
+        env.deadline = deadline.map(|deadline| {
+            deadline.0.store(false, Ordering::Relaxed);
+            deadline.clone() as _
         });
         let progress = queue.advance(response, &mut env);
         done.extend(progress.done);
-        match (progress.request, queue.deferred()) {
+        match (progress.request, queue.deferred_submission()) {
             (None, _) => return (done, None),
             (Some(read), Some((_, reason))) => return (done, Some((reason, read))),
             (Some(request), None) => response = Some(register.respond(&request)),
@@ -591,19 +591,20 @@ fn until_deferred(
 
 #[test]
 fn slow_transaction_is_rolled_back_and_retried_in_order() {
-    let alarm = Arc::new(ManualDeadline::default());
+    let deadline = Arc::new(ManualDeadline::default());
     let mut register = FakeStrongKey::default();
     let mut slow = job(1, "append k b");
-    let ringing = alarm.clone();
-    slow.steps.push(KeyCommand::custom(false, 0, move |_, _| {
-        ringing.0.store(true, Ordering::Relaxed);
-        Reply::OK
-    }));
+    let trigger = deadline.clone();
+    slow.steps
+        .push(KeyCommand::from_closure(false, 0, move |_, _| {
+            trigger.0.store(true, Ordering::Relaxed);
+            Reply::OK
+        }));
     let mut queue = KeyQueue::new("redis".to_owned(), "k".into(), Mode::Strong);
     for job in [job(0, "append k a"), slow, job(2, "append k c")] {
         queue.push(job);
     }
-    let (done, deferred) = until_deferred(&mut queue, &mut register, None, Some(&alarm));
+    let (done, deferred) = until_deferred(&mut queue, &mut register, None, Some(&deadline));
     let (reason, read) = deferred.unwrap();
     assert_eq!((done.len(), reason), (1, DeferReason::Time));
     assert_eq!(register.value, Some("a".into()));
@@ -620,7 +621,7 @@ fn transaction_without_reply_memory_fails_alone() {
     let mut register = FakeStrongKey::default();
     greedy.steps.extend(job(0, "get k").steps);
     let queue = KeyQueue::new("redis".to_owned(), "k".into(), Mode::Strong);
-    let mut queue = queue.with_reserve(|_, _| false);
+    let mut queue = queue.with_memory_reserver(|_, _| false);
     queue.push(greedy);
     queue.push(job(1, "append k kept"));
     let (_, deferred) = until_deferred(&mut queue, &mut register, None, None);

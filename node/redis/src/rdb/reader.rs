@@ -5,7 +5,7 @@ use std::io::BufRead;
 use bytes::Bytes;
 
 use super::{
-    input::{RdbError, RdbInput, SnapshotError},
+    primitives::{RdbError, RdbInput, SnapshotError},
     values::{Dialect, Element, ValueReader, skip_module},
 };
 
@@ -31,10 +31,10 @@ const KEY_TYPE_MAX: u8 = 0x7f;
 
 /// Whether the bytes begin with the header of a snapshot.
 pub fn is_snapshot(head: &[u8]) -> bool {
-    head.first_chunk().copied().and_then(header).is_some()
+    head.first_chunk().copied().and_then(parse_header).is_some()
 }
 
-fn header(bytes: [u8; HEADER_BYTES]) -> Option<(Dialect, u32)> {
+fn parse_header(bytes: [u8; HEADER_BYTES]) -> Option<(Dialect, u32)> {
     let (dialect, digits) = match bytes.strip_prefix(b"REDIS") {
         Some(digits) => (Dialect::Redis, digits),
         None => (Dialect::Valkey, bytes.strip_prefix(b"VALKEY")?),
@@ -79,13 +79,15 @@ impl<R: BufRead> SnapshotReader<R> {
     /// Reads the header. Fails if it is missing, or the format is older than that of Redis 5.
     pub fn new(source: R) -> Result<Self, SnapshotError> {
         let mut input = RdbInput::new(source);
-        let dialect = input.array().and_then(|bytes| match header(bytes) {
-            Some((dialect, VERSION_MIN..)) => Ok(dialect),
-            Some((_, version)) => Err(RdbError::OldVersion(version)),
-            None => Err(RdbError::MissingHeader),
-        });
+        let dialect = input
+            .read_array()
+            .and_then(|bytes| match parse_header(bytes) {
+                Some((dialect, VERSION_MIN..)) => Ok(dialect),
+                Some((_, version)) => Err(RdbError::OldVersion(version)),
+                None => Err(RdbError::MissingHeader),
+            });
         Ok(Self {
-            dialect: dialect.map_err(|cause| input.error(cause))?,
+            dialect: dialect.map_err(|cause| input.error_at_offset(cause))?,
             input,
             database: 0,
             unread_type: None,
@@ -97,12 +99,13 @@ impl<R: BufRead> SnapshotReader<R> {
     /// Returns the next entry, after validating and skipping the previous key's value if it is still unread.
     /// Returns `None` at the end of a valid snapshot. Do not call this again after `None` or an error.
     pub fn next_entry(&mut self) -> Result<Option<SnapshotEntry>, SnapshotError> {
-        self.elements(&mut drop)?;
-        self.entry().map_err(|cause| self.input.error(cause))
+        self.read_value_elements(&mut drop)?;
+        self.read_entry()
+            .map_err(|cause| self.input.error_at_offset(cause))
     }
 
     /// Whether the snapshot ended with a matching checksum. Redis can be configured to omit the checksum.
-    pub const fn is_verified(&self) -> bool {
+    pub const fn is_checksum_verified(&self) -> bool {
         self.is_verified
     }
 
@@ -112,7 +115,10 @@ impl<R: BufRead> SnapshotReader<R> {
     }
 
     /// Passes the elements of the last key's value to `each`.
-    pub(super) fn elements(&mut self, each: &mut dyn FnMut(Element)) -> Result<(), SnapshotError> {
+    pub(super) fn read_value_elements(
+        &mut self,
+        each: &mut dyn FnMut(Element),
+    ) -> Result<(), SnapshotError> {
         let Some(kind) = self.unread_type.take() else {
             return Ok(());
         };
@@ -122,21 +128,21 @@ impl<R: BufRead> SnapshotReader<R> {
             on_element: each,
         }
         .read(kind, self.dialect);
-        read.map_err(|cause| self.input.error(cause))
+        read.map_err(|cause| self.input.error_at_offset(cause))
     }
 
-    fn entry(&mut self) -> Result<Option<SnapshotEntry>, RdbError> {
+    fn read_entry(&mut self) -> Result<Option<SnapshotEntry>, RdbError> {
         let input = &mut self.input;
         let mut expires_at_ms = None;
         let entry = loop {
-            match input.byte()? {
+            match input.read_byte()? {
                 OPCODE_EOF => return self.read_trailer().map(|()| None),
                 OPCODE_SELECT_DB => {
-                    let number = input.number()?.try_into();
+                    let number = input.read_number()?.try_into();
                     self.database =
                         number.map_err(|_| RdbError::Invalid("the number of a database"))?;
                 }
-                OPCODE_EXPIRY_MS => expires_at_ms = Some(input.time_ms()?.unwrap_or(0)),
+                OPCODE_EXPIRY_MS => expires_at_ms = Some(input.read_time_ms()?.unwrap_or(0)),
                 OPCODE_IDLE => input.skip_numbers(1)?,
                 OPCODE_RESIZE_DB => input.skip_numbers(2)?,
                 OPCODE_SLOT_INFO => {
@@ -145,8 +151,8 @@ impl<R: BufRead> SnapshotReader<R> {
                 }
                 OPCODE_FREQ => input.skip(1)?,
                 OPCODE_AUX => {
-                    let name = input.string()?.unwrap_or_default();
-                    let value = input.string()?.unwrap_or_default();
+                    let name = input.read_string()?.unwrap_or_default();
+                    let value = input.read_string()?.unwrap_or_default();
                     if name == "aof-base" && value != "0" {
                         return Err(RdbError::AppendOnlyBase);
                     }
@@ -154,14 +160,14 @@ impl<R: BufRead> SnapshotReader<R> {
                 }
                 OPCODE_MODULE_AUX => break SnapshotEntry::ModuleData(skip_module(input)?),
                 OPCODE_FUNCTION => {
-                    let code = input.string()?.unwrap_or_default();
-                    break SnapshotEntry::Functions(library_name(&code));
+                    let code = input.read_string()?.unwrap_or_default();
+                    break SnapshotEntry::Functions(lua_library_name(&code));
                 }
                 kind @ ..=KEY_TYPE_MAX => {
                     self.unread_type = Some(kind);
                     break SnapshotEntry::Key(SnapshotKey {
                         database: self.database,
-                        name: input.string()?.unwrap_or_default(),
+                        name: input.read_string()?.unwrap_or_default(),
                         expires_at_ms,
                     });
                 }
@@ -173,7 +179,7 @@ impl<R: BufRead> SnapshotReader<R> {
 
     fn read_trailer(&mut self) -> Result<(), RdbError> {
         let computed = self.input.checksum();
-        match u64::from_le_bytes(self.input.array()?) {
+        match u64::from_le_bytes(self.input.read_array()?) {
             0 => {}
             stored if stored == computed => self.is_verified = true,
             _ => return Err(RdbError::Checksum),
@@ -182,7 +188,7 @@ impl<R: BufRead> SnapshotReader<R> {
             return Ok(());
         }
         // Reject trailing data: it may be the commands of an append-only file, which would be lost.
-        let mark = self.input.array::<EOF_MARK_BYTES>();
+        let mark = self.input.read_array::<EOF_MARK_BYTES>();
         if mark.is_ok_and(|mark| mark.iter().all(u8::is_ascii_hexdigit))
             && self.input.is_at_end()?
         {
@@ -193,7 +199,7 @@ impl<R: BufRead> SnapshotReader<R> {
 }
 
 /// Returns the name in the first line of a library, which is like `#!lua name=tools`.
-fn library_name(code: &[u8]) -> Bytes {
+fn lua_library_name(code: &[u8]) -> Bytes {
     let mut words = code.split(u8::is_ascii_whitespace);
     let name = words.find_map(|word| word.strip_prefix(b"name="));
     Bytes::copy_from_slice(name.unwrap_or_default())

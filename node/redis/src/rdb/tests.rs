@@ -57,7 +57,7 @@ fn convert(snapshot: &[u8], target: ImportTarget) -> Result<Conversion, Snapshot
             found.non_key_entries.push(entry);
             continue;
         };
-        let reason = target.convert(&mut reader, &key, |record| {
+        let reason = target.convert_key(&mut reader, &key, |record| {
             let value = (Value::decode(&record.value).unwrap(), record.expires_at_ms);
             found
                 .records
@@ -74,7 +74,7 @@ fn convert(snapshot: &[u8], target: ImportTarget) -> Result<Conversion, Snapshot
 fn check(snapshot: &[u8]) -> Result<bool, RdbError> {
     let mut reader = SnapshotReader::new(snapshot).map_err(|error| error.cause)?;
     while reader.next_entry().map_err(|error| error.cause)?.is_some() {}
-    Ok(reader.is_verified())
+    Ok(reader.is_checksum_verified())
 }
 
 /// Returns a snapshot with these entries, and without a checksum.

@@ -5,8 +5,8 @@ use std::io::BufRead;
 use bytes::Bytes;
 
 use super::{
-    input::{RdbError, RdbInput},
-    packed::Packing,
+    packed_encodings::Packing,
+    primitives::{RdbError, RdbInput},
 };
 
 /// The length of the id of a stream's entry.
@@ -44,7 +44,7 @@ pub(super) enum Element {
 
 impl Element {
     /// Returns the length of the element's strings.
-    pub(super) fn bytes(&self) -> usize {
+    pub(super) fn byte_len(&self) -> usize {
         match self {
             Self::String(text)
             | Self::Member(text)
@@ -69,25 +69,27 @@ impl<R: BufRead> ValueReader<'_, R> {
         let member = |[member]: [Bytes; 1]| Ok(Element::Member(member));
         let list_item = |[element]: [Bytes; 1]| Ok(Element::ListItem(element));
         let field = |[name, value]: [Bytes; 2]| Ok(Element::Field(name, value, None));
-        let scored = |[member, score]: [Bytes; 2]| zset_member(member, parse(&score)?);
+        let scored = |[member, score]: [Bytes; 2]| zset_member(member, parse_number(&score)?);
         match (kind, dialect) {
-            (0, _) => self.read_single(Element::String),
-            (2, _) => self.repeat(|this| this.read_single(Element::Member)),
+            (0, _) => self.read_string_element(Element::String),
+            (2, _) => self.read_counted_sequence(|this| this.read_string_element(Element::Member)),
             (11, _) => self.read_packed(Intset, member),
             (20, _) => self.read_packed(Listpack, member),
-            (4, _) => self.repeat(|this| this.field(|_| Ok(None))),
+            (4, _) => self.read_counted_sequence(|this| this.read_hash_field(|_| Ok(None))),
             (13, _) => self.read_packed(Ziplist, field),
             (16, _) => self.read_packed(Listpack, field),
-            (22, Dialect::Valkey) => self.repeat(|this| this.field(RdbInput::time_ms)),
-            (24, Dialect::Redis) => self.expiring_fields(),
-            (25, Dialect::Redis) => self.packed_expiring_fields(),
-            (5, _) => self.repeat(Self::scored_member),
+            (22, Dialect::Valkey) => {
+                self.read_counted_sequence(|this| this.read_hash_field(RdbInput::read_time_ms))
+            }
+            (24, Dialect::Redis) => self.read_expiring_fields(),
+            (25, Dialect::Redis) => self.read_packed_expiring_fields(),
+            (5, _) => self.read_counted_sequence(Self::read_scored_member),
             (12, _) => self.read_packed(Ziplist, scored),
             (17, _) => self.read_packed(Listpack, scored),
-            (14, _) => self.repeat(|this| this.read_packed(Ziplist, list_item)),
+            (14, _) => self.read_counted_sequence(|this| this.read_packed(Ziplist, list_item)),
             // Each quicklist node is either one large element or a listpack.
-            (18, _) => self.repeat(|this| match this.input.number()? {
-                1 => this.read_single(Element::ListItem),
+            (18, _) => self.read_counted_sequence(|this| match this.input.read_number()? {
+                1 => this.read_string_element(Element::ListItem),
                 2 => this.read_packed(Listpack, list_item),
                 _ => Err(RdbError::Invalid("a part of a list")),
             }),
@@ -104,17 +106,20 @@ impl<R: BufRead> ValueReader<'_, R> {
 
     /// Reads a count, and calls `part` that many times. Each call consumes at least one byte, so a corrupt
     /// count fails at the end of the input.
-    fn repeat(&mut self, part: impl Fn(&mut Self) -> Result<(), RdbError>) -> Result<(), RdbError> {
-        (0..self.input.number()?).try_for_each(|_| part(self))
+    fn read_counted_sequence(
+        &mut self,
+        part: impl Fn(&mut Self) -> Result<(), RdbError>,
+    ) -> Result<(), RdbError> {
+        (0..self.input.read_number()?).try_for_each(|_| part(self))
     }
 
-    fn emit(&mut self, element: Option<Element>) {
+    fn emit_element(&mut self, element: Option<Element>) {
         (self.on_element)(element.unwrap_or(Element::TooLarge));
     }
 
-    fn read_single(&mut self, element: fn(Bytes) -> Element) -> Result<(), RdbError> {
-        let string = self.input.string()?;
-        self.emit(string.map(element));
+    fn read_string_element(&mut self, element: fn(Bytes) -> Element) -> Result<(), RdbError> {
+        let string = self.input.read_string()?;
+        self.emit_element(string.map(element));
         Ok(())
     }
 
@@ -123,17 +128,17 @@ impl<R: BufRead> ValueReader<'_, R> {
         packing: Packing,
         element: impl Fn([Bytes; N]) -> Result<Element, RdbError>,
     ) -> Result<(), RdbError> {
-        let Some(packed) = self.input.string()? else {
-            self.emit(None);
+        let Some(packed) = self.input.read_string()? else {
+            self.emit_element(None);
             return Ok(());
         };
         packing.unpack(packed, |group| element(group).map(&mut *self.on_element))
     }
 
-    fn scored_member(&mut self) -> Result<(), RdbError> {
-        let member = self.input.string()?;
-        let score = f64::from_le_bytes(self.input.array()?);
-        self.emit(
+    fn read_scored_member(&mut self) -> Result<(), RdbError> {
+        let member = self.input.read_string()?;
+        let score = f64::from_le_bytes(self.input.read_array()?);
+        self.emit_element(
             member
                 .map(|member| zset_member(member, score))
                 .transpose()?,
@@ -142,29 +147,29 @@ impl<R: BufRead> ValueReader<'_, R> {
     }
 
     /// Reads a field and its value. `expiry` then gives the field's expiry.
-    fn field(
+    fn read_hash_field(
         &mut self,
         expiry: impl Fn(&mut RdbInput<R>) -> Result<Option<u64>, RdbError>,
     ) -> Result<(), RdbError> {
-        let pair = self.input.string()?.zip(self.input.string()?);
+        let pair = self.input.read_string()?.zip(self.input.read_string()?);
         let expires_at_ms = expiry(self.input)?;
-        self.emit(pair.map(|(name, value)| Element::Field(name, value, expires_at_ms)));
+        self.emit_element(pair.map(|(name, value)| Element::Field(name, value, expires_at_ms)));
         Ok(())
     }
 
-    fn expiring_fields(&mut self) -> Result<(), RdbError> {
-        let earliest = self.input.time_ms()?.unwrap_or(0);
-        self.repeat(|this| {
+    fn read_expiring_fields(&mut self) -> Result<(), RdbError> {
+        let earliest = self.input.read_time_ms()?.unwrap_or(0);
+        self.read_counted_sequence(|this| {
             // The expiry is stored as its offset from `earliest` plus one. Zero means no expiry.
-            let later = this.input.number()?.checked_sub(1);
-            this.field(|_| Ok(later.map(|later| earliest.saturating_add(later))))
+            let later = this.input.read_number()?.checked_sub(1);
+            this.read_hash_field(|_| Ok(later.map(|later| earliest.saturating_add(later))))
         })
     }
 
-    fn packed_expiring_fields(&mut self) -> Result<(), RdbError> {
-        self.input.time_ms()?;
+    fn read_packed_expiring_fields(&mut self) -> Result<(), RdbError> {
+        self.input.read_time_ms()?;
         self.read_packed(Packing::Listpack, |[name, value, expiry]| {
-            let expires_at_ms = Some(parse(&expiry)?).filter(|at| *at > 0);
+            let expires_at_ms = Some(parse_number(&expiry)?).filter(|at| *at > 0);
             Ok(Element::Field(name, value, expires_at_ms))
         })
     }
@@ -172,20 +177,24 @@ impl<R: BufRead> ValueReader<'_, R> {
     /// Skips a stream. Each `revision` of the encoding adds fields to the previous one.
     fn skip_stream(&mut self, revision: u8) -> Result<(), RdbError> {
         // The blocks of entries, each with its first id; then the length, ids and counters.
-        self.repeat(|this| {
+        self.read_counted_sequence(|this| {
             this.input
-                .string()
-                .and_then(|_| this.input.string())
+                .read_string()
+                .and_then(|_| this.input.read_string())
                 .map(drop)
         })?;
         self.input.skip_numbers(if revision >= 2 { 8 } else { 3 })?;
-        self.repeat(|this| this.skip_consumer_group(revision))?;
+        self.read_counted_sequence(|this| this.skip_consumer_group(revision))?;
         if revision >= 4 {
             // The state of idempotent `XADD`: two limits, each producer's entries, and two counters.
             self.input.skip_numbers(2)?;
-            self.repeat(|this| {
-                this.input.string()?;
-                this.repeat(|this| this.input.string().and_then(|_| this.input.skip_numbers(2)))
+            self.read_counted_sequence(|this| {
+                this.input.read_string()?;
+                this.read_counted_sequence(|this| {
+                    this.input
+                        .read_string()
+                        .and_then(|_| this.input.skip_numbers(2))
+                })
             })?;
             self.input.skip_numbers(2)?;
         }
@@ -194,18 +203,19 @@ impl<R: BufRead> ValueReader<'_, R> {
     }
 
     fn skip_consumer_group(&mut self, revision: u8) -> Result<(), RdbError> {
-        let ids = |this: &mut Self| this.repeat(|this| this.input.skip(STREAM_ID_BYTES));
+        let ids =
+            |this: &mut Self| this.read_counted_sequence(|this| this.input.skip(STREAM_ID_BYTES));
         // The group's name and read position.
-        self.input.string()?;
+        self.input.read_string()?;
         self.input.skip_numbers(if revision >= 2 { 3 } else { 2 })?;
         // The pending entries: id, time and count of deliveries.
-        self.repeat(|this| {
+        self.read_counted_sequence(|this| {
             this.input.skip(STREAM_ID_BYTES + 8)?;
             this.input.skip_numbers(1)
         })?;
         // The consumers: name, one or two times, and pending entries.
-        self.repeat(|this| {
-            this.input.string()?;
+        self.read_counted_sequence(|this| {
+            this.input.read_string()?;
             this.input.skip(if revision >= 3 { 16 } else { 8 })?;
             ids(this)
         })?;
@@ -215,14 +225,14 @@ impl<R: BufRead> ValueReader<'_, R> {
 
     /// Skips an array: a count, perhaps a cursor, and elements with an index and a type.
     fn skip_array(&mut self) -> Result<(), RdbError> {
-        let count = self.input.number()?;
-        if self.input.number()? != 0 {
-            self.input.number()?;
+        let count = self.input.read_number()?;
+        if self.input.read_number()? != 0 {
+            self.input.read_number()?;
         }
         for _ in 0..count {
-            self.input.number()?;
-            match self.input.number()? {
-                0 | 3 => drop(self.input.string()?),
+            self.input.read_number()?;
+            match self.input.read_number()? {
+                0 | 3 => drop(self.input.read_string()?),
                 1 | 2 => self.input.skip(8)?,
                 _ => return Err(RdbError::Invalid("an array")),
             }
@@ -234,17 +244,18 @@ impl<R: BufRead> ValueReader<'_, R> {
 
 /// Skips a module's data, which is a sequence of type-tagged values. Returns the module's type name.
 pub(super) fn skip_module(input: &mut RdbInput<impl BufRead>) -> Result<Bytes, RdbError> {
-    const LETTERS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
+    const MODULE_NAME_ALPHABET: &[u8; 64] =
+        b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
     // The id packs a name of nine 6-bit characters and a 10-bit version.
-    let id = input.number()?;
-    let name = (0..9).map(|at| LETTERS[((id >> (58 - 6 * at)) & 0x3f) as usize]);
+    let id = input.read_number()?;
+    let name = (0..9).map(|at| MODULE_NAME_ALPHABET[((id >> (58 - 6 * at)) & 0x3f) as usize]);
     loop {
-        match input.number()? {
+        match input.read_number()? {
             0 => return Ok(name.collect()),
             1 | 2 => input.skip_numbers(1)?,
             3 => input.skip(4)?,
             4 => input.skip(8)?,
-            5 => drop(input.string()?),
+            5 => drop(input.read_string()?),
             _ => return Err(RdbError::Invalid("the data of a module")),
         }
     }
@@ -257,7 +268,7 @@ fn zset_member(member: Bytes, score: f64) -> Result<Element, RdbError> {
     Ok(Element::ZsetMember(member, score))
 }
 
-fn parse<T: std::str::FromStr>(text: &[u8]) -> Result<T, RdbError> {
+fn parse_number<T: std::str::FromStr>(text: &[u8]) -> Result<T, RdbError> {
     let number = str::from_utf8(text).ok().and_then(|text| text.parse().ok());
     number.ok_or(RdbError::Invalid("a score or an expiry"))
 }

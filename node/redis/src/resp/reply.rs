@@ -61,25 +61,25 @@ impl Reply {
 
     /// Returns a bulk string reply.
     #[must_use]
-    pub fn text(text: impl Into<String>) -> Self {
+    pub fn bulk_text(text: impl Into<String>) -> Self {
         Self::Bulk(text.into().into())
     }
 
     /// Returns a count as an integer reply.
     #[must_use]
-    pub fn count(count: usize) -> Self {
+    pub fn from_count(count: usize) -> Self {
         Self::Integer(i64::try_from(count).unwrap_or(i64::MAX))
     }
 
     /// Returns the integer reply 1 for true, 0 for false.
     #[must_use]
-    pub fn flag(yes: bool) -> Self {
+    pub fn from_bool(yes: bool) -> Self {
         Self::Integer(i64::from(yes))
     }
 
     /// Returns a bulk string reply, or nil for `None`.
     #[must_use]
-    pub fn or_nil(value: Option<&Bytes>) -> Self {
+    pub fn bulk_or_nil(value: Option<&Bytes>) -> Self {
         value.map_or(Self::Nil, |value| Self::Bulk(value.clone()))
     }
 
@@ -103,7 +103,7 @@ impl Reply {
 
     /// An array of strings.
     #[must_use]
-    pub fn strings<'a>(items: impl IntoIterator<Item = &'a Bytes>) -> Self {
+    pub fn bulk_array<'a>(items: impl IntoIterator<Item = &'a Bytes>) -> Self {
         Self::Array(items.into_iter().cloned().map(Self::Bulk).collect())
     }
 }
@@ -131,7 +131,7 @@ impl Encoder {
     }
 
     /// Encodes more of the reply into `out`, until `out` has at least `bytes`. True if the reply is complete.
-    pub fn fill(&mut self, out: &mut BytesMut, bytes: usize) -> bool {
+    pub fn encode_next_chunk(&mut self, out: &mut BytesMut, bytes: usize) -> bool {
         while out.len() < bytes {
             if !self.bulk_tail.is_empty() {
                 out.put_slice(
@@ -143,7 +143,7 @@ impl Encoder {
                     out.put_slice(b"\r\n");
                 }
             } else if let Some(part) = self.pending.pop() {
-                self.write(part, out);
+                self.write_reply_part(part, out);
             } else {
                 break;
             }
@@ -151,22 +151,26 @@ impl Encoder {
         self.pending.is_empty() && self.bulk_tail.is_empty()
     }
 
-    fn write(&mut self, part: Reply, out: &mut BytesMut) {
+    fn write_reply_part(&mut self, part: Reply, out: &mut BytesMut) {
         let is_resp3 = self.is_resp3;
         let flat =
             |pairs: Vec<(Reply, Reply)>| pairs.into_iter().flat_map(<[_; 2]>::from).collect();
         let (prefix, count, items) = match part {
-            Reply::Simple(text) => return line(out, b'+', text),
-            Reply::Status(text) => return line(out, b'+', &text),
-            Reply::Error(text) => return line(out, b'-', &text.replace(['\r', '\n'], " ")),
-            Reply::Integer(number) => return line(out, b':', &number.to_string()),
-            Reply::Double(number) if is_resp3 => return line(out, b',', &format_double(number)),
-            Reply::Double(number) => return bulk(out, format_double(number).as_bytes()),
+            Reply::Simple(text) => return write_line(out, b'+', text),
+            Reply::Status(text) => return write_line(out, b'+', &text),
+            Reply::Error(text) => return write_line(out, b'-', &text.replace(['\r', '\n'], " ")),
+            Reply::Integer(number) => return write_line(out, b':', &number.to_string()),
+            Reply::Double(number) if is_resp3 => {
+                return write_line(out, b',', &format_double(number));
+            }
+            Reply::Double(number) => {
+                return write_bulk_string(out, format_double(number).as_bytes());
+            }
             Reply::Bulk(bytes) if bytes.len() > CHUNK_BYTES => {
                 self.bulk_tail = bytes;
-                return line(out, b'$', &self.bulk_tail.len().to_string());
+                return write_line(out, b'$', &self.bulk_tail.len().to_string());
             }
-            Reply::Bulk(bytes) => return bulk(out, &bytes),
+            Reply::Bulk(bytes) => return write_bulk_string(out, &bytes),
             Reply::Nil | Reply::NilArray if is_resp3 => return out.put_slice(b"_\r\n"),
             Reply::Nil => return out.put_slice(b"$-1\r\n"),
             Reply::NilArray => return out.put_slice(b"*-1\r\n"),
@@ -182,19 +186,19 @@ impl Encoder {
             }
             Reply::Map(pairs) | Reply::Pairs(pairs) => (b'*', pairs.len() * 2, flat(pairs)),
         };
-        line(out, prefix, &count.to_string());
+        write_line(out, prefix, &count.to_string());
         self.pending.extend(items.into_iter().rev());
     }
 }
 
-fn line(out: &mut BytesMut, prefix: u8, text: &str) {
+fn write_line(out: &mut BytesMut, prefix: u8, text: &str) {
     out.put_u8(prefix);
     out.put_slice(text.as_bytes());
     out.put_slice(b"\r\n");
 }
 
-fn bulk(out: &mut BytesMut, bytes: &[u8]) {
-    line(out, b'$', &bytes.len().to_string());
+fn write_bulk_string(out: &mut BytesMut, bytes: &[u8]) {
+    write_line(out, b'$', &bytes.len().to_string());
     out.put_slice(bytes);
     out.put_slice(b"\r\n");
 }
@@ -225,13 +229,13 @@ mod tests {
     fn long_string_is_encoded_in_chunks() {
         let long = "x".repeat(3 * CHUNK_BYTES + 1);
         for (version, prefix) in [(2, '*'), (3, '>')] {
-            let push = Reply::Push(vec![Reply::text(long.clone()), Reply::Integer(1)]);
+            let push = Reply::Push(vec![Reply::bulk_text(long.clone()), Reply::Integer(1)]);
             let mut encoder = Encoder::new(push, version);
             let mut all = Vec::new();
             let mut is_complete = false;
             while !is_complete {
                 let mut out = BytesMut::new();
-                is_complete = encoder.fill(&mut out, 1);
+                is_complete = encoder.encode_next_chunk(&mut out, 1);
                 assert!(out.len() <= CHUNK_BYTES + 2);
                 all.extend(out);
             }

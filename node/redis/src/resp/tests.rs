@@ -85,12 +85,12 @@ fn replies_encode_as_resp2_and_resp3() {
         Reply::OK,
         Reply::Nil,
         Reply::Double(1.5),
-        Reply::Map(vec![(Reply::text("a"), Reply::Integer(-1))]),
+        Reply::Map(vec![(Reply::bulk_text("a"), Reply::Integer(-1))]),
         Reply::error("no\nline"),
     ]);
     let written = |version| {
         let mut out = BytesMut::new();
-        assert!(Encoder::new(reply.clone(), version).fill(&mut out, usize::MAX));
+        assert!(Encoder::new(reply.clone(), version).encode_next_chunk(&mut out, usize::MAX));
         String::from_utf8(out.to_vec()).unwrap()
     };
     let old = "*5\r\n+OK\r\n$-1\r\n$3\r\n1.5\r\n*2\r\n$1\r\na\r\n:-1\r\n-ERR no line\r\n";
@@ -104,7 +104,7 @@ fn huge_reply_is_encoded_incrementally() {
     let value = Reply::Bulk(vec![0; 1 << 20].into());
     let mut encoder = Encoder::new(Reply::Array(vec![value; 100_000]), 2);
     let mut out = BytesMut::new();
-    assert!(!encoder.fill(&mut out, 1_000));
+    assert!(!encoder.encode_next_chunk(&mut out, 1_000));
     assert!(out.starts_with(b"*100000\r\n$1048576\r\n") && out.len() < 2 << 20);
 }
 

@@ -2,17 +2,17 @@
 //!
 //! Luau checks for interrupts only at calls, returns and loops. But one operator can take milliseconds: `s +
 //! 1` parses a string of any length. This module therefore inserts extra checks into the bytecode, at most a
-//! few operators apart on any path. Each is a `JUMPX` with offset 0, which calls the interrupt handler.
+//! few operators apart on any path. Each is a `LONG_JUMP_OPCODE` with offset 0, which calls the interrupt handler.
 //!
 //! The input always comes from our own compiler, in the format of Luau's `Bytecode.h`. Unknown versions and
 //! opcodes are rejected, so a format change fails every script test.
 
 /// The versions of the bytecode and of its type information.
-const VERSIONS: [u8; 2] = [14, 3];
+const BYTECODE_VERSIONS: [u8; 2] = [14, 3];
 /// The maximum number of variable-cost instructions between two interrupt checks.
-const OPERATORS_MAX: u8 = 4;
+const OPS_BETWEEN_CHECKS_MAX: u8 = 4;
 /// The opcode of the long jump, which has a 24-bit offset. Other jumps have 16-bit offsets.
-const JUMPX: u8 = 67;
+const LONG_JUMP_OPCODE: u8 = 67;
 
 /// An instruction, whose first byte is the opcode, or its auxiliary word.
 type CodeWord = [u8; 4];
@@ -36,7 +36,7 @@ struct Opcode {
 
 impl Opcode {
     /// `None` for an opcode that only the optimizer emits.
-    fn of(code: u8) -> Option<Self> {
+    fn classify_opcode(code: u8) -> Option<Self> {
         use OpcodeCost::{Constant, Interruptible, Variable};
         let (cost, words, jumps) = match code {
             // Loads, upvalues, closures, logic, DUPTABLE and `...`. LOADB skips at most another LOADB.
@@ -58,7 +58,7 @@ impl Opcode {
             // CALL, RETURN.
             21 | 22 => (Interruptible, 1, false),
             // JUMPBACK, FORNLOOP.
-            24 | 57 | JUMPX => (Interruptible, 1, true),
+            24 | 57 | LONG_JUMP_OPCODE => (Interruptible, 1, true),
             // FORGLOOP.
             58 => (Interruptible, 2, true),
             _ => return None,
@@ -68,17 +68,17 @@ impl Opcode {
 }
 
 /// Inserts interrupt checks into the bytecode. `None` if a jump offset overflows, or the format is unknown.
-pub(super) fn insert(bytecode: &[u8]) -> Option<Vec<u8>> {
-    let mut input = BytecodeReader(bytecode.strip_prefix(&VERSIONS)?);
-    for _string in 0..input.varint()? {
-        input.length_prefixed()?;
+pub(super) fn insert_into_bytecode(bytecode: &[u8]) -> Option<Vec<u8>> {
+    let mut input = BytecodeReader(bytecode.strip_prefix(&BYTECODE_VERSIONS)?);
+    for _string in 0..input.read_varint()? {
+        input.read_length_prefixed()?;
     }
     // The list of userdata type names must be empty.
     input.expect_bytes(&[0])?;
-    let functions = input.varint()?;
+    let functions = input.read_varint()?;
     let mut out = input.consumed_since(bytecode).to_vec();
     for _ in 0..functions {
-        let function = rewrite_function(input.length_prefixed()?)?;
+        let function = rewrite_function(input.read_length_prefixed()?)?;
         put_varint(&mut out, function.len());
         out.extend(function);
     }
@@ -88,29 +88,29 @@ pub(super) fn insert(bytecode: &[u8]) -> Option<Vec<u8>> {
 
 fn rewrite_function(function: &[u8]) -> Option<Vec<u8>> {
     let mut input = BytecodeReader(function);
-    let _header = input.take(5)?;
-    let _types = input.length_prefixed()?;
+    let _header = input.read_bytes(5)?;
+    let _types = input.read_length_prefixed()?;
     let mut out = input.consumed_since(function).to_vec();
 
-    let count = input.varint()?;
-    let (code, _) = input.take(4 * count)?.as_chunks();
+    let count = input.read_varint()?;
+    let (code, _) = input.read_bytes(4 * count)?.as_chunks();
     let code = rewrite_code(code)?;
     put_varint(&mut out, code.len());
     out.extend(code.iter().flat_map(|(word, _)| *word));
 
     let unchanged = input.0;
-    for _ in 0..input.varint()? {
+    for _ in 0..input.read_varint()? {
         input.skip_constant()?;
     }
     // Skip the ids of nested functions, the first line number, and the function name.
-    for _ in 0..input.varint()? + 2 {
-        input.varint()?;
+    for _ in 0..input.read_varint()? + 2 {
+        input.read_varint()?;
     }
-    let has_lines = input.byte()? == 1;
+    let has_lines = input.read_byte()? == 1;
     out.extend(input.consumed_since(unchanged));
 
     if has_lines {
-        let lines = input.lines(count)?;
+        let lines = input.read_line_numbers(count)?;
         // Write line info with one span per code word, so log2 of the span size and all offsets are zero.
         out.resize(out.len() + 1 + code.len(), 0);
         let mut last = 0;
@@ -133,23 +133,23 @@ fn rewrite_code(code: &[CodeWord]) -> Option<Vec<(CodeWord, usize)>> {
     // Per jump target, the most operators executed since an interrupt check. Backward jumps always check.
     let mut arriving = vec![0; code.len()];
     // Start at the limit, because a function may be entered as a metamethod, without an interrupt check.
-    let mut operators = OPERATORS_MAX;
+    let mut operators = OPS_BETWEEN_CHECKS_MAX;
     let mut at = 0;
     while let Some(word) = code.get(at) {
-        let opcode = Opcode::of(word[0])?;
+        let opcode = Opcode::classify_opcode(word[0])?;
         new_positions[at] = out.len();
         operators = operators.max(arriving[at]);
         match opcode.cost {
             OpcodeCost::Constant => {}
             OpcodeCost::Interruptible => operators = 0,
-            OpcodeCost::Variable if operators < OPERATORS_MAX => operators += 1,
+            OpcodeCost::Variable if operators < OPS_BETWEEN_CHECKS_MAX => operators += 1,
             OpcodeCost::Variable => {
-                out.push(([JUMPX, 0, 0, 0], at));
+                out.push(([LONG_JUMP_OPCODE, 0, 0, 0], at));
                 operators = 1;
             }
         }
         if opcode.jumps {
-            let offset = i32::from_le_bytes(*word) >> offset_shift(*word);
+            let offset = i32::from_le_bytes(*word) >> jump_offset_shift(*word);
             let target = (at + 1).checked_add_signed(offset.try_into().ok()?)?;
             let most = arriving.get_mut(target)?;
             *most = operators.max(*most);
@@ -164,18 +164,18 @@ fn rewrite_code(code: &[CodeWord]) -> Option<Vec<(CodeWord, usize)>> {
     }
     for (from, target) in jumps {
         let offset = i32::try_from(new_positions[target]).ok()? - i32::try_from(from + 1).ok()?;
-        out[from].0 = with_offset(out[from].0, offset)?;
+        out[from].0 = with_jump_offset(out[from].0, offset)?;
     }
     Some(out)
 }
 
 /// Returns the bit position of the offset within a jump instruction.
-const fn offset_shift(jump: CodeWord) -> u32 {
-    if jump[0] == JUMPX { 8 } else { 16 }
+const fn jump_offset_shift(jump: CodeWord) -> u32 {
+    if jump[0] == LONG_JUMP_OPCODE { 8 } else { 16 }
 }
 
-fn with_offset(jump: CodeWord, offset: i32) -> Option<CodeWord> {
-    let unit = 1 << offset_shift(jump);
+fn with_jump_offset(jump: CodeWord, offset: i32) -> Option<CodeWord> {
+    let unit = 1 << jump_offset_shift(jump);
     let rest = i32::from_le_bytes(jump) & (unit - 1);
     Some((offset.checked_mul(unit)? | rest).to_le_bytes())
 }
@@ -197,54 +197,57 @@ impl<'a> BytecodeReader<'a> {
         &earlier[..earlier.len() - self.0.len()]
     }
 
-    fn take(&mut self, bytes: usize) -> Option<&'a [u8]> {
+    fn read_bytes(&mut self, bytes: usize) -> Option<&'a [u8]> {
         self.0.split_off(..bytes)
     }
 
-    fn byte(&mut self) -> Option<u8> {
+    fn read_byte(&mut self) -> Option<u8> {
         self.0.split_off_first().copied()
     }
 
     fn expect_bytes(&mut self, expected: &[u8]) -> Option<()> {
-        (self.take(expected.len())? == expected).then_some(())
+        (self.read_bytes(expected.len())? == expected).then_some(())
     }
 
-    fn varint(&mut self) -> Option<usize> {
+    fn read_varint(&mut self) -> Option<usize> {
         let last = self.0.iter().position(|byte| *byte < 0x80)?;
-        let digits = self.take(last + 1)?.iter().rev();
+        let digits = self.read_bytes(last + 1)?.iter().rev();
         Some(digits.fold(0, |number, byte| number << 7 | usize::from(byte & 0x7f)))
     }
 
-    fn length_prefixed(&mut self) -> Option<&'a [u8]> {
-        let bytes = self.varint()?;
-        self.take(bytes)
+    fn read_length_prefixed(&mut self) -> Option<&'a [u8]> {
+        let bytes = self.read_varint()?;
+        self.read_bytes(bytes)
     }
 
     fn skip_constant(&mut self) -> Option<()> {
-        match self.byte()? {
+        match self.read_byte()? {
             // Nil, a boolean, a number.
             0 => Some(()),
-            1 => self.take(1).map(drop),
-            2 => self.take(8).map(drop),
+            1 => self.read_bytes(1).map(drop),
+            2 => self.read_bytes(8).map(drop),
             // A string or a closure.
-            3 | 6 => self.varint().map(drop),
+            3 | 6 => self.read_varint().map(drop),
             // The keys of a table, without and with values.
-            5 => (0..self.varint()?).try_for_each(|_| self.varint().map(drop)),
-            8 => (0..self.varint()?)
-                .try_for_each(|_| self.varint().and_then(|_| self.take(4)).map(drop)),
+            5 => (0..self.read_varint()?).try_for_each(|_| self.read_varint().map(drop)),
+            8 => (0..self.read_varint()?).try_for_each(|_| {
+                self.read_varint()
+                    .and_then(|_| self.read_bytes(4))
+                    .map(drop)
+            }),
             _ => None,
         }
     }
 
     /// Reads the source line numbers of `count` code words. Each is the base of its span plus an offset, and
     /// both parts are delta-encoded.
-    fn lines(&mut self, count: usize) -> Option<Vec<i32>> {
-        let span = 1 << self.byte()?;
+    fn read_line_numbers(&mut self, count: usize) -> Option<Vec<i32>> {
+        let span = 1 << self.read_byte()?;
         let mut lines = Vec::with_capacity(count);
         let mut base = 0;
         let mut offset = 0_u8;
-        for differences in self.take(count)?.chunks(span) {
-            base += i32::from_le_bytes(self.take(4)?.try_into().ok()?);
+        for differences in self.read_bytes(count)?.chunks(span) {
+            base += i32::from_le_bytes(self.read_bytes(4)?.try_into().ok()?);
             for difference in differences {
                 offset = offset.wrapping_add(*difference);
                 lines.push(base + i32::from(offset));

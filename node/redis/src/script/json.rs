@@ -5,8 +5,8 @@
 use mlua::{Error, Lua, Result, Table, Value};
 
 use super::{
-    convert::{format_printf_g, number},
-    limits::{ByteBudget, Meter, STEP_BYTES},
+    limits::{BYTES_PER_CPU_STEP, ByteBudget, Meter},
+    lua_conversion::{format_printf_g, lua_number_to_f64},
 };
 
 /// The maximum depth of arrays and objects. It bounds the recursion.
@@ -30,7 +30,7 @@ pub(super) fn encode(value: &Value, meter: &mut Meter) -> Result<Vec<u8>> {
         budget: ByteBudget::new("JSON"),
         meter,
     };
-    writer.value(value, 0)?;
+    writer.write_value(value, 0)?;
     Ok(writer.out)
 }
 
@@ -45,38 +45,39 @@ fn encode_error(what: &str) -> Error {
 }
 
 impl Writer<'_> {
-    fn put(&mut self, bytes: &[u8]) -> Result<()> {
-        self.budget.charge(bytes.len(), self.meter)?;
+    fn write_bytes(&mut self, bytes: &[u8]) -> Result<()> {
+        self.budget.charge_bytes(bytes.len(), self.meter)?;
         self.out.extend_from_slice(bytes);
         Ok(())
     }
 
-    fn value(&mut self, value: &Value, depth: usize) -> Result<()> {
+    fn write_value(&mut self, value: &Value, depth: usize) -> Result<()> {
         if let Some(text) = value.as_string() {
-            self.string(&text.as_bytes())
-        } else if let Some(number) = number(value) {
+            self.write_string(&text.as_bytes())
+        } else if let Some(number) = lua_number_to_f64(value) {
             if !number.is_finite() {
                 return Err(encode_error("number: must not be NaN or Inf"));
             }
-            self.meter.spend(10)?;
-            self.put(format_printf_g(number, 14).as_bytes())
+            self.meter.charge_steps(10)?;
+            self.write_bytes(format_printf_g(number, 14).as_bytes())
         } else if let Some(table) = value.as_table() {
-            self.table(table, depth + 1)
+            self.write_table(table, depth + 1)
         } else if let Some(yes) = value.as_boolean() {
-            self.put(if yes { b"true" } else { b"false" })
+            self.write_bytes(if yes { b"true" } else { b"false" })
         } else if value.is_nil() || value.is_null() {
-            self.put(b"null")
+            self.write_bytes(b"null")
         } else {
             let kind = value.type_name();
             Err(encode_error(&format!("{kind}: type not supported")))
         }
     }
 
-    fn string(&mut self, text: &[u8]) -> Result<()> {
+    fn write_string(&mut self, text: &[u8]) -> Result<()> {
         let is_special = |byte: &u8| byte.is_ascii_control() || b"\"\\/".contains(byte);
         let specials = text.iter().filter(|byte| is_special(byte)).count();
-        self.budget.charge(text.len() + 5 * specials, self.meter)?;
-        self.meter.spend(specials + text.len() / 16)?;
+        self.budget
+            .charge_bytes(text.len() + 5 * specials, self.meter)?;
+        self.meter.charge_steps(specials + text.len() / 16)?;
         self.out.push(b'"');
         for byte in text {
             if !is_special(byte) {
@@ -98,7 +99,7 @@ impl Writer<'_> {
         let mut count = 0;
         let mut last = 0;
         for pair in table.pairs::<Value, Value>() {
-            self.meter.spend(1)?;
+            self.meter.charge_steps(1)?;
             let Some(position) = pair?.0.as_usize().filter(|position| *position > 0) else {
                 return Ok(0);
             };
@@ -111,7 +112,7 @@ impl Writer<'_> {
         Ok(last)
     }
 
-    fn table(&mut self, table: &Table, depth: usize) -> Result<()> {
+    fn write_table(&mut self, table: &Table, depth: usize) -> Result<()> {
         if depth > DEPTH_MAX {
             let message = format!("Cannot serialise, excessive nesting ({depth})");
             return Err(Error::runtime(message));
@@ -120,9 +121,9 @@ impl Writer<'_> {
         if length > 0 {
             for position in 1..=length {
                 self.out.push(if position == 1 { b'[' } else { b',' });
-                self.value(&table.raw_get(position)?, depth)?;
+                self.write_value(&table.raw_get(position)?, depth)?;
             }
-            return self.put(b"]");
+            return self.write_bytes(b"]");
         }
         self.out.push(b'{');
         for (at, pair) in table.pairs::<Value, Value>().enumerate() {
@@ -131,32 +132,32 @@ impl Writer<'_> {
                 self.out.push(b',');
             }
             if let Some(text) = key.as_string() {
-                self.string(&text.as_bytes())?;
+                self.write_string(&text.as_bytes())?;
             } else {
-                let key = number(&key)
+                let key = lua_number_to_f64(&key)
                     .ok_or_else(|| encode_error("a key that is not a number or string"))?;
-                self.string(format_printf_g(key, 14).as_bytes())?;
+                self.write_string(format_printf_g(key, 14).as_bytes())?;
             }
             self.out.push(b':');
-            self.value(&value, depth)?;
+            self.write_value(&value, depth)?;
         }
-        self.put(b"}")
+        self.write_bytes(b"}")
     }
 }
 
 /// Returns the value of a JSON text.
 pub(super) fn decode(lua: &Lua, text: &[u8], meter: &mut Meter) -> Result<Value> {
-    meter.spend(text.len() * 8 / STEP_BYTES)?;
+    meter.charge_steps(text.len() * 8 / BYTES_PER_CPU_STEP)?;
     let mut reader = Reader {
         lua,
         meter,
         text,
         at: 0,
     };
-    let value = reader.value(0)?;
+    let value = reader.parse_value(0)?;
     match reader.peek() {
         None => Ok(value),
-        Some(_) => Err(reader.expected("the end")),
+        Some(_) => Err(reader.unexpected_token_error("the end")),
     }
 }
 
@@ -168,7 +169,7 @@ struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    fn expected(&self, what: &str) -> Error {
+    fn unexpected_token_error(&self, what: &str) -> Error {
         let position = self.at + 1;
         Error::runtime(format!(
             "Expected {what} but found invalid token at character {position}"
@@ -182,7 +183,7 @@ impl Reader<'_> {
     }
 
     /// Skips white space, and then this token if it comes next.
-    fn eat(&mut self, token: &str) -> bool {
+    fn consume_token(&mut self, token: &str) -> bool {
         self.peek();
         let is_next = self.text[self.at..].starts_with(token.as_bytes());
         if is_next {
@@ -191,31 +192,31 @@ impl Reader<'_> {
         is_next
     }
 
-    fn value(&mut self, depth: usize) -> Result<Value> {
-        self.meter.spend(2)?;
+    fn parse_value(&mut self, depth: usize) -> Result<Value> {
+        self.meter.charge_steps(2)?;
         match self.peek() {
-            Some(b'"') => self.string(),
-            Some(b'[') => self.table(false, depth + 1),
-            Some(b'{') => self.table(true, depth + 1),
-            Some(b'-' | b'0'..=b'9') => self.number(),
-            _ if self.eat("true") => Ok(Value::Boolean(true)),
-            _ if self.eat("false") => Ok(Value::Boolean(false)),
-            _ if self.eat("null") => Ok(Value::NULL),
-            _ => Err(self.expected("value")),
+            Some(b'"') => self.parse_string(),
+            Some(b'[') => self.parse_array_or_object(false, depth + 1),
+            Some(b'{') => self.parse_array_or_object(true, depth + 1),
+            Some(b'-' | b'0'..=b'9') => self.parse_number(),
+            _ if self.consume_token("true") => Ok(Value::Boolean(true)),
+            _ if self.consume_token("false") => Ok(Value::Boolean(false)),
+            _ if self.consume_token("null") => Ok(Value::NULL),
+            _ => Err(self.unexpected_token_error("value")),
         }
     }
 
-    fn number(&mut self) -> Result<Value> {
+    fn parse_number(&mut self) -> Result<Value> {
         let rest = &self.text[self.at..];
         let is_part = |byte: &&u8| byte.is_ascii_digit() || b"+-.eE".contains(byte);
         let length = rest.iter().take_while(is_part).count();
         let number = String::from_utf8_lossy(&rest[..length]).parse();
-        let number = number.map_err(|_| self.expected("value"))?;
+        let number = number.map_err(|_| self.unexpected_token_error("value"))?;
         self.at += length;
         Ok(Value::Number(number))
     }
 
-    fn table(&mut self, is_object: bool, depth: usize) -> Result<Value> {
+    fn parse_array_or_object(&mut self, is_object: bool, depth: usize) -> Result<Value> {
         self.at += 1;
         if depth > DEPTH_MAX {
             return Err(Error::runtime(format!(
@@ -226,47 +227,49 @@ impl Reader<'_> {
         let table = self.lua.create_table()?;
         let end = if is_object { "}" } else { "]" };
         let mut count = 0;
-        while !self.eat(end) {
-            if count > 0 && !self.eat(",") {
-                return Err(self.expected(&format!("comma or '{end}'")));
+        while !self.consume_token(end) {
+            if count > 0 && !self.consume_token(",") {
+                return Err(self.unexpected_token_error(&format!("comma or '{end}'")));
             }
             count += 1;
             let key = if is_object {
-                self.key()?
+                self.parse_object_key()?
             } else {
                 Value::Integer(count)
             };
-            table.raw_set(key, self.value(depth)?)?;
+            table.raw_set(key, self.parse_value(depth)?)?;
         }
         Ok(Value::Table(table))
     }
 
-    fn key(&mut self) -> Result<Value> {
+    fn parse_object_key(&mut self) -> Result<Value> {
         if self.peek() != Some(b'"') {
-            return Err(self.expected("object key string"));
+            return Err(self.unexpected_token_error("object key string"));
         }
-        let key = self.string()?;
-        if !self.eat(":") {
-            return Err(self.expected("colon"));
+        let key = self.parse_string()?;
+        if !self.consume_token(":") {
+            return Err(self.unexpected_token_error("colon"));
         }
         Ok(key)
     }
 
-    fn byte(&mut self) -> Option<u8> {
+    fn next_byte(&mut self) -> Option<u8> {
         let byte = *self.text.get(self.at)?;
         self.at += 1;
         Some(byte)
     }
 
-    fn string(&mut self) -> Result<Value> {
+    fn parse_string(&mut self) -> Result<Value> {
         self.at += 1;
         let mut out = Vec::new();
         loop {
-            match self.byte() {
-                None => return Err(self.expected("the end of the string")),
+            match self.next_byte() {
+                None => return Err(self.unexpected_token_error("the end of the string")),
                 Some(b'"') => return self.lua.create_string(out).map(Value::String),
                 Some(b'\\') => {
-                    let unescaped = self.escape().ok_or_else(|| self.expected("escape code"))?;
+                    let unescaped = self
+                        .parse_escape()
+                        .ok_or_else(|| self.unexpected_token_error("escape code"))?;
                     out.extend(unescaped.encode_utf8(&mut [0; 4]).bytes());
                 }
                 Some(byte) => out.push(byte),
@@ -275,24 +278,26 @@ impl Reader<'_> {
     }
 
     /// Parses the escape sequence after a backslash.
-    fn escape(&mut self) -> Option<char> {
-        let letter = self.byte()?;
+    fn parse_escape(&mut self) -> Option<char> {
+        let letter = self.next_byte()?;
         if letter != b'u' {
             let (_, unescaped) = ESCAPES.iter().find(|(known, _)| *known == letter)?;
             return Some(char::from(*unescaped));
         }
-        let first = self.code_unit()?;
+        let first = self.parse_utf16_code_unit()?;
         if let Some(whole) = char::from_u32(first.into()) {
             return Some(whole);
         }
-        if [self.byte()?, self.byte()?] != *b"\\u" {
+        if [self.next_byte()?, self.next_byte()?] != *b"\\u" {
             return None;
         }
-        char::decode_utf16([first, self.code_unit()?]).next()?.ok()
+        char::decode_utf16([first, self.parse_utf16_code_unit()?])
+            .next()?
+            .ok()
     }
 
-    fn code_unit(&mut self) -> Option<u16> {
-        let digit = |unit: u32, _| Some(unit << 4 | char::from(self.byte()?).to_digit(16)?);
+    fn parse_utf16_code_unit(&mut self) -> Option<u16> {
+        let digit = |unit: u32, _| Some(unit << 4 | char::from(self.next_byte()?).to_digit(16)?);
         (0..4).try_fold(0, digit)?.try_into().ok()
     }
 }

@@ -10,16 +10,16 @@ pub const MEMORY_BYTES_MAX: usize = 32 << 20;
 /// The maximum number of steps of a script.
 const STEPS_MAX: usize = 5_000_000;
 /// Allocating, copying or searching this many bytes counts as a step.
-pub(super) const STEP_BYTES: usize = 128;
+pub(super) const BYTES_PER_CPU_STEP: usize = 128;
 /// Each interrupt costs one extra step per this many bytes of the script's bytecode. This covers long
 /// stretches of code without calls, loops or operators, which trigger no interrupt.
 const BYTECODE_PER_STEP: usize = 4_096;
 /// The size of the heap below which garbage is not collected.
 const GC_HEAP_BYTES_MIN: usize = 2 << 20;
 /// The maximum bytes of a script's reply, of a JSON text, and of all its commands with their replies.
-const BUDGET_BYTES: usize = 16 << 20;
+const HOST_ALLOCATION_BYTES_MAX: usize = 16 << 20;
 /// The fixed overhead charged for each element of a reply or a command, in bytes.
-const ELEMENT_BYTES: usize = 40;
+const ELEMENT_OVERHEAD_BYTES: usize = 40;
 
 /// The resource use of one run of a script.
 #[derive(Default)]
@@ -63,7 +63,7 @@ impl Meter {
     }
 
     /// Charges CPU steps. Fails if the script was aborted, or has exceeded its step or time limit.
-    pub(super) fn spend(&mut self, steps: usize) -> Result<()> {
+    pub(super) fn charge_steps(&mut self, steps: usize) -> Result<()> {
         self.steps = self.steps.saturating_add(steps);
         if let Some(error) = &self.abort_error {
             Err(Error::runtime(error))
@@ -82,22 +82,24 @@ impl Meter {
     }
 
     /// Notes the size of the heap before the script starts.
-    pub(super) fn start(&mut self, lua: &Lua) {
+    pub(super) fn record_initial_heap(&mut self, lua: &Lua) {
         self.heap_bytes = lua.used_memory();
     }
 
     /// Handles a Luau interrupt: charges one step, plus the memory allocated since the previous interrupt.
     ///
     /// Garbage collection runs only here, because automatic runs would hide allocations from the meter.
-    pub(super) fn step(&mut self, lua: &Lua) -> Result<()> {
+    pub(super) fn on_interrupt(&mut self, lua: &Lua) -> Result<()> {
         let before = std::mem::replace(&mut self.heap_bytes, lua.used_memory());
-        self.spend(1 + self.extra_steps + self.heap_bytes.saturating_sub(before) / STEP_BYTES)?;
+        self.charge_steps(
+            1 + self.extra_steps + self.heap_bytes.saturating_sub(before) / BYTES_PER_CPU_STEP,
+        )?;
         if self.heap_bytes > GC_HEAP_BYTES_MIN.max(self.live_bytes + self.live_bytes / 2) {
             lua.gc_collect().map_err(|_| self.out_of_memory())?;
             lua.gc_stop();
             self.heap_bytes = lua.used_memory();
             self.live_bytes = self.heap_bytes;
-            self.spend(self.live_bytes / STEP_BYTES)?;
+            self.charge_steps(self.live_bytes / BYTES_PER_CPU_STEP)?;
         }
         Ok(())
     }
@@ -116,12 +118,12 @@ impl ByteBudget {
     }
 
     /// Counts an element of this many bytes. Call it before the bytes are copied.
-    pub(super) fn charge(&mut self, bytes: usize, meter: &mut Meter) -> Result<()> {
-        self.used += ELEMENT_BYTES + bytes;
-        if self.used > BUDGET_BYTES {
-            let limit = format!("{} MiB of {}", BUDGET_BYTES >> 20, self.label);
+    pub(super) fn charge_bytes(&mut self, bytes: usize, meter: &mut Meter) -> Result<()> {
+        self.used += ELEMENT_OVERHEAD_BYTES + bytes;
+        if self.used > HOST_ALLOCATION_BYTES_MAX {
+            let limit = format!("{} MiB of {}", HOST_ALLOCATION_BYTES_MAX >> 20, self.label);
             return Err(meter.limit_error(&limit));
         }
-        meter.spend(1 + bytes / STEP_BYTES)
+        meter.charge_steps(1 + bytes / BYTES_PER_CPU_STEP)
     }
 }

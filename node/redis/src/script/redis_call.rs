@@ -4,12 +4,12 @@ use bytes::Bytes;
 use mlua::{Error, Lua, MultiValue, Result, Value as LuaValue};
 
 use super::{
-    convert::Converter,
-    limits::{ByteBudget, MEMORY_BYTES_MAX, Meter, STEP_BYTES},
+    limits::{BYTES_PER_CPU_STEP, ByteBudget, MEMORY_BYTES_MAX, Meter},
+    lua_conversion::Converter,
 };
 use crate::{
     command::{self, BlockingPop, CommandSpec, CostModel, Handler, KeyCommand, ServerCommand},
-    commands::{Env, clock_unsynced},
+    commands::{Env, clock_unsynced_error},
     resp::Reply,
     value::{KeyState, Value},
 };
@@ -18,7 +18,7 @@ use crate::{
 const CALLS_MAX: usize = 100_000;
 
 /// A script's access to its key.
-pub(super) struct KeyAccess {
+pub(super) struct ScriptKeyState {
     key: Option<Bytes>,
     /// A working copy of the key's state. Its `changed` flag reflects only this script's writes.
     pub(super) state: KeyState,
@@ -30,7 +30,7 @@ pub(super) struct KeyAccess {
     command_budget: ByteBudget,
 }
 
-impl KeyAccess {
+impl ScriptKeyState {
     pub(super) fn new(key: Option<&Bytes>, state: &KeyState, env: Env, writes: bool) -> Self {
         Self {
             key: key.cloned(),
@@ -48,7 +48,7 @@ impl KeyAccess {
 
     /// Implements `redis.pcall`. Returns command errors as Lua values, and fails only to abort the
     /// script.
-    pub(super) fn call(
+    pub(super) fn pcall(
         &mut self,
         lua: &Lua,
         meter: &mut Meter,
@@ -59,21 +59,23 @@ impl KeyAccess {
             return Err(meter.limit_error(&format!("{CALLS_MAX} commands")));
         }
         let mut converter = self.converter(lua, meter);
-        let argv = lua_args.iter().map(|value| converter.argument(value));
+        let argv = lua_args
+            .iter()
+            .map(|value| converter.lua_to_argument(value));
         let reply = match argv.collect::<Result<Option<Vec<_>>>>()? {
             None => Reply::error("Lua redis lib command arguments must be strings or integers"),
             Some(argv) if argv.is_empty() => {
                 Reply::error("Please specify at least one argument for this redis lib call")
             }
-            Some(argv) => self.command(&argv, meter)?,
+            Some(argv) => self.dispatch_command(&argv, meter)?,
         };
         // Abort if the clock is unsynchronized: ignoring a failed `EXPIRE` could leave a permanent lock.
         if let Reply::Error(error) = &reply
-            && reply == clock_unsynced()
+            && reply == clock_unsynced_error()
         {
             return Err(meter.abort(format!("{error}; nothing was applied.")));
         }
-        self.converter(lua, meter).lua_value(reply)
+        self.converter(lua, meter).reply_to_lua(reply)
     }
 
     fn converter<'a>(&'a mut self, lua: &'a Lua, meter: &'a mut Meter) -> Converter<'a> {
@@ -85,8 +87,8 @@ impl KeyAccess {
         }
     }
 
-    fn command(&mut self, argv: &[Bytes], meter: &mut Meter) -> Result<Reply> {
-        let command = match command::find(argv) {
+    fn dispatch_command(&mut self, argv: &[Bytes], meter: &mut Meter) -> Result<Reply> {
+        let command = match command::lookup_and_check_arity(argv) {
             Ok(command) => command,
             Err(_)
                 if argv
@@ -99,20 +101,24 @@ impl KeyAccess {
             Err(_) => return Ok(wrong_arity()),
         };
         let arguments = &argv[1..];
-        let is_forbidden = command.writes() && !self.writes;
+        let is_forbidden = command.may_write() && !self.writes;
         match command.handler {
             Handler::Key(apply, split) => {
-                self.check_keys(split.parts(arguments).map(|part| &part[0]), meter)?;
+                self.check_keys(split.split_arguments(arguments).map(|part| &part[0]), meter)?;
                 if is_forbidden {
-                    return Ok(read_only());
+                    return Ok(read_only_error());
                 }
                 let mut replies = Vec::new();
-                for part in split.parts(arguments) {
-                    let step = command.partial_step(apply, part[1..].to_vec());
-                    replies.push(self.run(&step, self.cost(command, &part[1..]), meter)?);
+                for part in split.split_arguments(arguments) {
+                    let step = command.to_partial_key_command(apply, part[1..].to_vec());
+                    replies.push(self.run_key_command(
+                        &step,
+                        self.estimate_cpu_steps(command, &part[1..]),
+                        meter,
+                    )?);
                 }
-                Ok(match split.reply_join() {
-                    Some(joined) => command::join(replies, joined, false),
+                Ok(match split.reply_combiner() {
+                    Some(joined) => command::combine_replies(replies, joined, false),
                     None => replies.swap_remove(0),
                 })
             }
@@ -123,11 +129,11 @@ impl KeyAccess {
                     return Ok(error);
                 }
                 if is_forbidden {
-                    return Ok(read_only());
+                    return Ok(read_only_error());
                 }
-                self.run(
-                    &pop.attempt(arguments[0].clone()),
-                    self.cost(command, &[]),
+                self.run_key_command(
+                    &pop.non_blocking_pop(arguments[0].clone()),
+                    self.estimate_cpu_steps(command, &[]),
                     meter,
                 )
             }
@@ -136,12 +142,19 @@ impl KeyAccess {
                 meter,
             )),
             Handler::Server(command) => Ok(self.run_keyless(command, arguments)),
-            Handler::Script(_) | Handler::Exec | Handler::Subscription(_) => Ok(not_allowed()),
+            Handler::Script(_) | Handler::Exec | Handler::Subscription(_) => {
+                Ok(not_allowed_error())
+            }
         }
     }
 
-    fn run(&mut self, step: &KeyCommand, cost: usize, meter: &mut Meter) -> Result<Reply> {
-        meter.spend(cost)?;
+    fn run_key_command(
+        &mut self,
+        step: &KeyCommand,
+        cost: usize,
+        meter: &mut Meter,
+    ) -> Result<Reply> {
+        meter.charge_steps(cost)?;
         let reply = step.run(&mut self.state, &mut self.env);
         // `SETRANGE` and `SETBIT` make a large string from short arguments.
         if matches!(&self.state.value, Some(Value::String(bytes)) if bytes.len() > MEMORY_BYTES_MAX)
@@ -152,7 +165,7 @@ impl KeyAccess {
     }
 
     /// Estimates a command's CPU cost in steps. Most commands scan the whole value.
-    fn cost(&self, command: &CommandSpec, args: &[Bytes]) -> usize {
+    fn estimate_cpu_steps(&self, command: &CommandSpec, args: &[Bytes]) -> usize {
         let (elements, bytes) = match &self.state.value {
             None => (0, 0),
             Some(Value::String(bytes)) => (0, bytes.len()),
@@ -167,7 +180,7 @@ impl KeyAccess {
             CostModel::Bits => 64,
             CostModel::Linear | CostModel::Offset | CostModel::Count => 1,
         };
-        elements + bytes.saturating_mul(passes) / STEP_BYTES
+        elements + bytes.saturating_mul(passes) / BYTES_PER_CPU_STEP
     }
 
     fn check_keys<'a>(
@@ -190,20 +203,24 @@ impl KeyAccess {
             (ServerCommand::Ping, []) => Reply::Simple("PONG"),
             (ServerCommand::Ping | ServerCommand::Echo, [text]) => Reply::Bulk(text.clone()),
             (ServerCommand::Ping, _) => wrong_arity(),
-            (ServerCommand::Time, _) => self.env.time_ms.map_or_else(clock_unsynced, |now_ms| {
-                let parts = [now_ms / 1_000, now_ms % 1_000 * 1_000];
-                Reply::Array(parts.map(|part| Reply::text(part.to_string())).into())
-            }),
-            _ => not_allowed(),
+            (ServerCommand::Time, _) => {
+                self.env
+                    .time_ms
+                    .map_or_else(clock_unsynced_error, |now_ms| {
+                        let parts = [now_ms / 1_000, now_ms % 1_000 * 1_000];
+                        Reply::Array(parts.map(|part| Reply::bulk_text(part.to_string())).into())
+                    })
+            }
+            _ => not_allowed_error(),
         }
     }
 }
 
-fn not_allowed() -> Reply {
+fn not_allowed_error() -> Reply {
     Reply::error("This Redis command is not allowed from script")
 }
 
-fn read_only() -> Reply {
+fn read_only_error() -> Reply {
     Reply::error("Write commands are not allowed from read-only scripts.")
 }
 

@@ -14,19 +14,19 @@ use mlua::{
 };
 
 use super::{
-    convert::{self, Converter},
     interrupt_checks, json,
-    limits::{ByteBudget, MEMORY_BYTES_MAX, Meter, STEP_BYTES},
-    redis_call::KeyAccess,
+    limits::{BYTES_PER_CPU_STEP, ByteBudget, MEMORY_BYTES_MAX, Meter},
+    lua_conversion::{self, Converter},
+    redis_call::ScriptKeyState,
 };
 use crate::{resp::Reply, value::KeyState};
 
 /// A VM is not reused if its heap exceeds this size after a script, so that idle threads use little memory.
 const IDLE_HEAP_BYTES_MAX: usize = 4 << 20;
 /// The error that Luau raises when an allocation would exceed the memory limit.
-const NO_MEMORY: &str = "not enough memory";
+const OUT_OF_MEMORY_MESSAGE: &str = "not enough memory";
 /// The steps charged for a caught error. Luau implements errors as C++ exceptions, which are slow.
-const CATCH_STEPS: usize = 200;
+const CAUGHT_ERROR_STEP_COST: usize = 200;
 
 thread_local! {
     static IDLE_VM: RefCell<Option<LuaVm>> = const { RefCell::new(None) };
@@ -45,7 +45,7 @@ pub(super) fn compile(source: &[u8]) -> std::result::Result<Vec<u8>, String> {
         let probe: Vec<u8> = source.iter().map(masked).collect();
         compile_unoptimized(&probe).map_err(|why| why.replace('\x01', "@"))?;
     }
-    interrupt_checks::insert(&compile_unoptimized(source)?).ok_or_else(|| {
+    interrupt_checks::insert_into_bytecode(&compile_unoptimized(source)?).ok_or_else(|| {
         "user_script: a branch or loop is too long; move a part into a function".to_owned()
     })
 }
@@ -79,7 +79,7 @@ pub(super) fn run(
     bytecode: &[u8],
     keys: &[Bytes],
     args: &[Bytes],
-    access: KeyAccess,
+    access: ScriptKeyState,
     meter: Meter,
 ) -> ScriptOutcome {
     // Take the VM out of the thread-local cache, so that it is not reused after a panic.
@@ -91,13 +91,13 @@ pub(super) fn run(
         meter,
         line: None,
     }));
-    let returned = vm.call(bytecode, keys, args);
+    let returned = vm.call_script(bytecode, keys, args);
     let mut run = vm.running.take().expect("only this function takes the run");
     let result = returned.and_then(|(is_ok, value)| {
         if is_ok {
-            run.reply(&vm.lua, &value).map(Ok)
+            run.return_value_to_reply(&vm.lua, &value).map(Ok)
         } else {
-            run.error(&value).map(Err)
+            run.uncaught_error_text(&value).map(Err)
         }
     });
     // Luau itself fails only when out of memory. Any other limit has already set `abort_error`.
@@ -115,41 +115,45 @@ pub(super) fn run(
 
 /// The state of the script that is running.
 struct RunState {
-    access: KeyAccess,
+    access: ScriptKeyState,
     meter: Meter,
     /// The line of the error that the script has not caught.
     line: Option<usize>,
 }
 
 impl RunState {
-    fn reply(&mut self, lua: &Lua, value: &Value) -> Result<Reply> {
+    fn return_value_to_reply(&mut self, lua: &Lua, value: &Value) -> Result<Reply> {
         let mut converter = Converter {
             lua,
             meter: &mut self.meter,
             budget: &mut ByteBudget::new("reply"),
             is_resp3: self.access.is_resp3,
         };
-        converter.reply(value, 0)
+        converter.lua_to_reply(value, 0)
     }
 
     /// Aborts the script if `error` means out of memory. Rust errors reach Lua only for that reason, or after
     /// the script has already been aborted.
-    fn check_memory(&mut self, error: &Value) -> Result<()> {
-        if error.is_error() || error.as_string().is_some_and(|text| *text == NO_MEMORY) {
+    fn abort_if_out_of_memory(&mut self, error: &Value) -> Result<()> {
+        if error.is_error()
+            || error
+                .as_string()
+                .is_some_and(|text| *text == OUT_OF_MEMORY_MESSAGE)
+        {
             return Err(self.meter.out_of_memory());
         }
         Ok(())
     }
 
     /// Returns the text for an error that the script has not caught.
-    fn error(&mut self, error: &Value) -> Result<String> {
-        self.check_memory(error)?;
+    fn uncaught_error_text(&mut self, error: &Value) -> Result<String> {
+        self.abort_if_out_of_memory(error)?;
         if let Some(table) = error.as_table()
             && let Value::String(text) = table.raw_get("err")?
         {
-            return Ok(convert::single_line(&text));
+            return Ok(lua_conversion::single_line(&text));
         }
-        let text = error.as_string().map(convert::single_line);
+        let text = error.as_string().map(lua_conversion::single_line);
         let text = text.unwrap_or_else(|| "unknown error".to_owned());
         // Capitalise this message, as Redis does.
         let text = text.replace(
@@ -181,7 +185,7 @@ impl LuaVm {
             running: &running,
             table: lua.create_table()?,
         };
-        natives.add_all()?;
+        natives.register_all_functions()?;
         // Compile the library without line numbers, so that errors report a line of the user's script.
         let compiler = Compiler::new().set_optimization_level(0).set_debug_level(0);
         let library = lua.load(include_str!("library.lua")).set_name("=library");
@@ -191,7 +195,7 @@ impl LuaVm {
         let metered = Rc::clone(&running);
         lua.set_interrupt(move |lua| {
             if let Some(run) = &mut *metered.borrow_mut() {
-                run.meter.step(lua)?;
+                run.meter.on_interrupt(lua)?;
             }
             Ok(VmState::Continue)
         });
@@ -211,12 +215,12 @@ impl LuaVm {
         Ok(())
     }
 
-    fn strings(&self, words: &[Bytes]) -> Result<Value> {
+    fn create_string_array(&self, words: &[Bytes]) -> Result<Value> {
         let table = self.lua.create_table_with_capacity(words.len(), 0)?;
         for (word, position) in words.iter().zip(1..) {
             // Check the limits for each string, because interning is quadratic if hashes collide.
             if let Some(run) = &mut *self.running.borrow_mut() {
-                run.meter.spend(1)?;
+                run.meter.charge_steps(1)?;
             }
             table.raw_seti(position, self.lua.create_string(word)?)?;
         }
@@ -224,13 +228,21 @@ impl LuaVm {
     }
 
     /// Returns true and the script's value, or false and its error.
-    fn call(&self, bytecode: &[u8], keys: &[Bytes], args: &[Bytes]) -> Result<(bool, Value)> {
+    fn call_script(
+        &self,
+        bytecode: &[u8],
+        keys: &[Bytes],
+        args: &[Bytes],
+    ) -> Result<(bool, Value)> {
         let seed = self.running.borrow_mut().as_mut().map(|run| {
-            run.meter.start(&self.lua);
+            run.meter.record_initial_heap(&self.lua);
             // Luau takes a seed of 31 bits.
             run.access.env.random() >> 33
         });
-        self.set_arguments(self.strings(keys)?, self.strings(args)?)?;
+        self.set_arguments(
+            self.create_string_array(keys)?,
+            self.create_string_array(args)?,
+        )?;
         let chunk = self.lua.load(bytecode).set_mode(ChunkMode::Binary);
         let chunk = chunk
             .set_name("@user_script")
@@ -249,7 +261,7 @@ struct NativeFunctions<'a> {
 impl NativeFunctions<'_> {
     /// Registers a Rust function, which must not call Lua code. In Lua, it returns its value, or nil and an
     /// error message. Raising the error instead would allocate an object outside the VM's memory limit.
-    fn add<A: FromLuaMulti, R: IntoLua>(
+    fn register_function<A: FromLuaMulti, R: IntoLua>(
         &self,
         name: &str,
         native: impl Fn(&Lua, &mut RunState, A) -> Result<R> + 'static,
@@ -276,12 +288,12 @@ impl NativeFunctions<'_> {
         self.table.raw_set(name, function)
     }
 
-    fn add_all(&self) -> Result<()> {
+    fn register_all_functions(&self) -> Result<()> {
         self.table.raw_set("null", Value::NULL)?;
-        self.add("call", |lua, run, args| {
-            run.access.call(lua, &mut run.meter, args)
+        self.register_function("call", |lua, run, args| {
+            run.access.pcall(lua, &mut run.meter, args)
         })?;
-        self.add("setresp", |_, run, version: Value| {
+        self.register_function("setresp", |_, run, version: Value| {
             let version = version
                 .as_integer()
                 .filter(|version| [2, 3].contains(version));
@@ -289,31 +301,36 @@ impl NativeFunctions<'_> {
             run.access.is_resp3 = version == 3;
             Ok(Value::Nil)
         })?;
-        self.add("sha1hex", |_, run, text: Option<LuaString>| {
+        self.register_function("sha1hex", |_, run, text: Option<LuaString>| {
             let text = text.ok_or_else(|| Error::runtime("wrong number of arguments"))?;
             let bytes = text.as_bytes();
-            run.meter.spend(20 + bytes.len() * 16 / STEP_BYTES)?;
+            run.meter
+                .charge_steps(20 + bytes.len() * 16 / BYTES_PER_CPU_STEP)?;
             Ok(sha1_hex(&bytes))
         })?;
-        self.add("encode", |lua, run, value: Value| {
+        self.register_function("encode", |lua, run, value: Value| {
             lua.create_string(json::encode(&value, &mut run.meter)?)
         })?;
-        self.add("decode", |lua, run, text: LuaString| {
+        self.register_function("decode", |lua, run, text: LuaString| {
             json::decode(lua, &text.as_bytes(), &mut run.meter)
         })?;
-        self.add("spend", |_, run, steps| {
-            run.meter.spend(saturating_steps(steps)).map(|()| true)
+        self.register_function("spend", |_, run, steps| {
+            run.meter
+                .charge_steps(saturating_steps(steps))
+                .map(|()| true)
         })?;
-        self.add("weigh", |_, run, steps| {
+        self.register_function("weigh", |_, run, steps| {
             run.meter.raise_step_cost(saturating_steps(steps));
             Ok(true)
         })?;
-        self.add("caught", |_, run, error: Value| {
-            run.check_memory(&error)?;
-            run.meter.spend(CATCH_STEPS).map(|()| true)
+        self.register_function("caught", |_, run, error: Value| {
+            run.abort_if_out_of_memory(&error)?;
+            run.meter
+                .charge_steps(CAUGHT_ERROR_STEP_COST)
+                .map(|()| true)
         })?;
         // Records the line of an uncaught error, skipping the library's frames, which have no line numbers.
-        self.add("locate", |lua, run, error: Value| {
+        self.register_function("locate", |lua, run, error: Value| {
             let line = |level| lua.inspect_stack(level, |frame| frame.current_line().unwrap_or(0));
             run.line = (0..16).map_while(line).find(|line| *line > 0);
             Ok(error)

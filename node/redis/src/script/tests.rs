@@ -41,7 +41,7 @@ fn show(reply: &Reply) -> String {
         return String::from_utf8_lossy(bytes).into_owned();
     }
     let mut out = bytes::BytesMut::new();
-    crate::resp::Encoder::new(reply.clone(), 3).fill(&mut out, usize::MAX);
+    crate::resp::Encoder::new(reply.clone(), 3).encode_next_chunk(&mut out, usize::MAX);
     String::from_utf8_lossy(&out).trim().replace("\r\n", " ")
 }
 
@@ -261,7 +261,7 @@ fn compile_rejects_bad_syntax_size_and_shebang() {
     assert!(error("#!lua flags=fast\n").contains("Unexpected flag"));
     let script = compile("return 1").unwrap();
     assert_eq!(script.sha(), "e0e1f9fabfc9d4800c877a703b823ac0578ff8db");
-    assert!(script.size() < 1_000);
+    assert!(script.memory_bytes() < 1_000);
 }
 
 #[test]

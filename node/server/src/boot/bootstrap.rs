@@ -10,16 +10,16 @@ use bytes::Bytes;
 use quorate_core::{
     cluster::pending_members::JoinResponse,
     node::{META_CONFIG_KEY, META_MEMBERS_KEY},
-    storage::{Table, Write, ring::store_directory_version},
+    storage::{Table, Write, cluster_state::store_data_dir_version},
 };
-use quorate_ring::{ClusterConfig, Member, Partitions, Ring};
-use quorate_store::{DiskEngine, Engine as _, OpenError, Persist};
+use quorate_ring::{ClusterConfig, Member, PartitionCount, Ring};
+use quorate_store::{DiskEngine, Engine as _, OpenError, SyncMode};
 
 use super::membership_file::MembershipFile;
 use crate::{
     config::{MemberConfig, NodeConfig, error::ServeError},
-    dev::partition::NetworkPartition,
     quic::join::Joiner,
+    simulated_network::partition::NetworkPartition,
 };
 
 /// The key in [`Table::Meta`] under which the cluster's first ring is stored.
@@ -31,16 +31,16 @@ const META_NAME_KEY: &[u8] = b"cluster-name";
 const META_SITE_KEY: &[u8] = b"site";
 
 /// The cluster's name and first ring, which a node must know before it sends anything.
-pub(super) struct Bootstrap {
+pub(super) struct InitialClusterInfo {
     pub(super) initial_ring: Ring,
     pub(super) cluster_name: String,
     /// True if the name and the initial ring are already on disk.
     pub(super) is_stored: bool,
 }
 
-impl Bootstrap {
+impl InitialClusterInfo {
     /// Returns the writes that store the name and the initial ring; none if they are stored already.
-    pub(super) fn pending_writes(&self) -> Vec<Write> {
+    pub(super) fn unsaved_metadata_writes(&self) -> Vec<Write> {
         if self.is_stored {
             return Vec::new();
         }
@@ -61,7 +61,7 @@ fn meta_write(key: &'static [u8], value: Bytes) -> Write {
 
 /// Rejects a data directory of another site: its records may be forbidden in `site`. Returns the write that
 /// binds a new directory to `site`.
-pub(super) fn bind_site(
+pub(super) fn check_or_record_site(
     config: &NodeConfig,
     engine: &DiskEngine,
     site: &str,
@@ -92,21 +92,21 @@ pub(super) fn check_stored_version(
 }
 
 /// Determines the cluster's name and initial ring. If they come from another member, they are persisted
-/// immediately. `welcome` is a member's join response, if the node already has one.
+/// immediately. `join_response` is a member's join response, if the node already has one.
 pub(super) fn discover_cluster(
     config: &NodeConfig,
     engine: &mut DiskEngine,
     cluster: u128,
     joiner: &Joiner,
     membership_file: &MembershipFile,
-    mut welcome: Option<JoinResponse>,
-) -> Result<Bootstrap, ServeError> {
+    mut join_response: Option<JoinResponse>,
+) -> Result<InitialClusterInfo, ServeError> {
     let stored = stored_ring(config, engine)?;
-    if stored.is_none() && welcome.is_none() {
-        welcome = join_unless_bootstrapping(config, joiner, membership_file)?;
+    if stored.is_none() && join_response.is_none() {
+        join_response = join_unless_bootstrapping(config, joiner, membership_file)?;
     }
-    if let Some(welcome) = welcome.filter(|_| stored.is_none()) {
-        return adopt_join_response(config, engine, welcome);
+    if let Some(join_response) = join_response.filter(|_| stored.is_none()) {
+        return adopt_join_response(config, engine, join_response);
     }
     // An initial member that has `join` addresses never bootstraps a cluster.
     if !config.members.is_empty() && (stored.is_some() || config.join.is_empty()) {
@@ -114,20 +114,20 @@ pub(super) fn discover_cluster(
     }
     if let Some(ring) = stored {
         if ring.seed() != ring_seed(cluster) {
-            // Only warn here: `identity::for_startup` rejects this data directory later, before anything is
+            // Only warn here: `identity::identity_for_startup` rejects this data directory later, before anything is
             // written.
             tracing::warn!("the data directory belongs to another cluster");
         }
         let name = read_meta(config, engine, META_NAME_KEY)?;
         let name = name.map(|name| String::from_utf8_lossy(&name).into_owned());
-        return Ok(Bootstrap {
+        return Ok(InitialClusterInfo {
             initial_ring: ring,
             cluster_name: name.unwrap_or_else(|| config.cluster.name.clone()),
             is_stored: true,
         });
     }
     tracing::info!(cluster = config.cluster.name, "bootstrapping a cluster");
-    Ok(Bootstrap {
+    Ok(InitialClusterInfo {
         initial_ring: build_initial_ring(config, cluster)?,
         cluster_name: config.cluster.name.clone(),
         is_stored: false,
@@ -141,7 +141,7 @@ fn join_unless_bootstrapping(
     membership_file: &MembershipFile,
 ) -> Result<Option<JoinResponse>, ServeError> {
     if membership_file.exists() {
-        return recover_from_peers(config, joiner, membership_file).map(Some);
+        return recover_ring_from_peers(config, joiner, membership_file).map(Some);
     }
     if config.bootstrap || !config.members.is_empty() {
         return Ok(None);
@@ -150,14 +150,14 @@ fn join_unless_bootstrapping(
         let dir = config.data_dir.clone();
         return Err(ServeError::NoCluster { dir });
     }
-    let welcome = joiner.join_via_any_member(false)?;
-    tracing::info!(cluster = welcome.cluster_name, "joined");
-    Ok(Some(welcome))
+    let join_response = joiner.join_via_any_member(false)?;
+    tracing::info!(cluster = join_response.cluster_name, "joined");
+    Ok(Some(join_response))
 }
 
 /// Gets the ring from another member, because the data directory is gone or not mounted, or its store
 /// was set aside.
-fn recover_from_peers(
+fn recover_ring_from_peers(
     config: &NodeConfig,
     joiner: &Joiner,
     membership_file: &MembershipFile,
@@ -170,7 +170,7 @@ fn recover_from_peers(
     };
     tracing::warn!(dir = %dir.display(), "the data directory has no store, although this node is \
          a member of the cluster: {cause} The node will be rebuilt from the other members");
-    match with_recorded_members(config, joiner, membership_file).join_via_any_member(true) {
+    match joiner_with_saved_members(config, joiner, membership_file).join_via_any_member(true) {
         Err(ServeError::JoinFailed { problems }) => Err(ServeError::MissingStore {
             dir: dir.clone(),
             cause,
@@ -183,7 +183,7 @@ fn recover_from_peers(
 }
 
 /// Returns a joiner that also asks the members in the membership file.
-pub(super) fn with_recorded_members(
+pub(super) fn joiner_with_saved_members(
     config: &NodeConfig,
     joiner: &Joiner,
     membership_file: &MembershipFile,
@@ -205,32 +205,33 @@ pub(super) fn with_recorded_members(
 pub(super) fn adopt_join_response(
     config: &NodeConfig,
     engine: &mut DiskEngine,
-    welcome: JoinResponse,
-) -> Result<Bootstrap, ServeError> {
+    join_response: JoinResponse,
+) -> Result<InitialClusterInfo, ServeError> {
     let invalid_response = |error: &dyn std::fmt::Display| ServeError::JoinFailed {
         problems: vec![format!("the response is invalid: {error}")],
     };
-    let initial_ring = Ring::from_bytes(&welcome.ring).map_err(|error| invalid_response(&error))?;
-    let cluster_config =
-        ClusterConfig::from_bytes(&welcome.config).map_err(|error| invalid_response(&error))?;
-    cluster_config
-        .check_version()
-        .map_err(|error| ServeError::config(&format!("this node has not joined: {error}")))?;
-    let bootstrap = Bootstrap {
+    let initial_ring =
+        Ring::from_bytes(&join_response.ring).map_err(|error| invalid_response(&error))?;
+    let cluster_config = ClusterConfig::from_bytes(&join_response.config)
+        .map_err(|error| invalid_response(&error))?;
+    cluster_config.check_version().map_err(|error| {
+        ServeError::invalid_config(&format!("this node has not joined: {error}"))
+    })?;
+    let bootstrap = InitialClusterInfo {
         initial_ring,
-        cluster_name: welcome.cluster_name,
+        cluster_name: join_response.cluster_name,
         is_stored: false,
     };
-    let mut writes = bootstrap.pending_writes();
-    writes.push(meta_write(META_MEMBERS_KEY, welcome.members));
+    let mut writes = bootstrap.unsaved_metadata_writes();
+    writes.push(meta_write(META_MEMBERS_KEY, join_response.members));
     if cluster_config.epoch != bootstrap.initial_ring.epoch() {
-        writes.push(meta_write(META_CONFIG_KEY, welcome.config));
-        writes.extend(store_directory_version(cluster_config.version));
+        writes.push(meta_write(META_CONFIG_KEY, join_response.config));
+        writes.extend(store_data_dir_version(cluster_config.version));
     }
     engine
-        .commit(&writes, Persist::Now)
-        .map_err(|error| ServeError::store(&config.data_dir, &error))?;
-    Ok(Bootstrap {
+        .commit(&writes, SyncMode::Now)
+        .map_err(|error| ServeError::store_failure(&config.data_dir, &error))?;
+    Ok(InitialClusterInfo {
         is_stored: true,
         ..bootstrap
     })
@@ -242,25 +243,25 @@ const fn ring_seed(cluster: u128) -> u32 {
 }
 
 fn build_initial_ring(config: &NodeConfig, cluster: u128) -> Result<Ring, ServeError> {
-    let members = config.members.iter().map(MemberConfig::member);
+    let members = config.members.iter().map(MemberConfig::to_ring_member);
     let mut members = members
         .collect::<Result<Vec<_>, _>>()
-        .map_err(|error| ServeError::config(&error))?;
+        .map_err(|error| ServeError::invalid_config(&error))?;
     if members.is_empty() {
         members.push(
             config
-                .own_member()
-                .map_err(|error| ServeError::config(&error))?,
+                .own_ring_member()
+                .map_err(|error| ServeError::invalid_config(&error))?,
         );
     }
-    let partitions = Partitions::new(config.cluster.partitions).expect("it is validated");
+    let partitions = PartitionCount::new(config.cluster.partitions).expect("it is validated");
     let ring = Ring::initial(
         members,
         partitions,
         ring_seed(cluster),
         config.cluster.replicas_max,
     );
-    ring.map_err(|error| ServeError::config(&error))
+    ring.map_err(|error| ServeError::invalid_config(&error))
 }
 
 /// Reads an entry of [`Table::Meta`].
@@ -271,13 +272,13 @@ pub(super) fn read_meta(
 ) -> Result<Option<Bytes>, ServeError> {
     engine
         .get(Table::Meta, key)
-        .map_err(|error| ServeError::store(&config.data_dir, &error))
+        .map_err(|error| ServeError::store_failure(&config.data_dir, &error))
 }
 
 fn stored_ring(config: &NodeConfig, engine: &DiskEngine) -> Result<Option<Ring>, ServeError> {
     let bytes = read_meta(config, engine, META_RING_KEY)?;
     let ring = bytes.map(|bytes| Ring::from_bytes(&bytes)).transpose();
-    ring.map_err(|error| ServeError::store(&config.data_dir, &error))
+    ring.map_err(|error| ServeError::store_failure(&config.data_dir, &error))
 }
 
 /// Builds the initial ring from the `members` setting. Fails if a stored ring has different initial members.
@@ -285,9 +286,9 @@ fn from_configured_members(
     config: &NodeConfig,
     engine: &DiskEngine,
     cluster: u128,
-) -> Result<Bootstrap, ServeError> {
+) -> Result<InitialClusterInfo, ServeError> {
     let initial_ring = build_initial_ring(config, cluster)?;
-    let bootstrap = |initial_ring, stored| Bootstrap {
+    let bootstrap = |initial_ring, stored| InitialClusterInfo {
         initial_ring,
         cluster_name: config.cluster.name.clone(),
         is_stored: stored,
@@ -299,7 +300,7 @@ fn from_configured_members(
         return Ok(bootstrap(initial_ring, changed));
     };
     if ring.seed() != initial_ring.seed() {
-        // The data directory belongs to another cluster, and `identity::for_startup` will reject it.
+        // The data directory belongs to another cluster, and `identity::identity_for_startup` will reject it.
         return Ok(bootstrap(initial_ring, true));
     }
     let mut differences = Vec::new();

@@ -15,16 +15,16 @@ use tokio::{task::spawn_blocking, time::sleep};
 
 use crate::config::files::write_durably;
 
-const FILE: &str = "net.addresses";
+const CACHE_FILE: &str = "net.addresses";
 /// The shortest time between two writes. A node of a large cluster resolves many names when it starts.
 const SAVE_INTERVAL_MIN: Duration = Duration::from_millis(200);
 const RETRY_DELAY: Duration = Duration::from_mins(1);
 
 /// Passes the saved addresses to the resolver.
 pub(super) fn restore(data_dir: &Path) {
-    let text = fs::read_to_string(data_dir.join(FILE)).unwrap_or_else(|error| {
+    let text = fs::read_to_string(data_dir.join(CACHE_FILE)).unwrap_or_else(|error| {
         if error.kind() != io::ErrorKind::NotFound {
-            tracing::warn!(%error, "cannot read {FILE}: this node needs DNS to find its peers");
+            tracing::warn!(%error, "cannot read {CACHE_FILE}: this node needs DNS to find its peers");
         }
         String::new()
     });
@@ -34,7 +34,7 @@ pub(super) fn restore(data_dir: &Path) {
         {
             Resolver::system().add_fallback_address(name, address);
         } else {
-            tracing::warn!(line, "skipping an invalid line of {FILE}");
+            tracing::warn!(line, "skipping an invalid line of {CACHE_FILE}");
         }
     }
 }
@@ -53,10 +53,10 @@ pub(super) async fn save_on_change(data_dir: PathBuf) {
         if text.is_empty() {
             continue;
         }
-        let path = data_dir.join(FILE);
+        let path = data_dir.join(CACHE_FILE);
         let saved = spawn_blocking(move || write_durably(&path, text.as_bytes(), 0o600));
         if let Ok(Err(error)) = saved.await {
-            tracing::warn!(%error, "cannot save {FILE}: after a restart, this node may need DNS");
+            tracing::warn!(%error, "cannot save {CACHE_FILE}: after a restart, this node may need DNS");
             changes.mark_changed();
             sleep(RETRY_DELAY).await;
         }

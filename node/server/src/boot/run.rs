@@ -31,37 +31,39 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use super::{
     dns_cache,
     membership_file::MembershipFile,
-    open::{self, BootedNode},
-    rejoin,
-    reload::{self, Reloader},
+    open_node::{self, BootedNode},
+    reload_credentials::{self, Reloader},
+    split_brain_recovery,
 };
 use crate::{
     access::{Connections, Port},
     config::{NodeConfig, build_info::UNOPTIMISED_WARNING, error::ServeError, files},
-    dev::{delay, partition::NetworkPartition},
     disk::{
-        readers::{ReadResult, Readers},
+        reader_threads::{ReadResult, Readers},
         store_thread::{self, StoreJoinHandle, StoreThread},
         watchdog::Watchdog,
     },
-    host::{Dialler, DiskMonitor, Host, HostParts, health::HealthMonitor, memory_monitor},
+    host::{
+        DiskMonitor, Host, HostDependencies, PeerDialler, health::HealthMonitor, memory_monitor,
+    },
     http::{self, HttpFrontend},
     net::{
-        address,
-        buffers::Buffers,
+        advertised_address,
+        buffer_pools::BufferPools,
         frames::quic_close_code,
-        link::{Link, REDIALS_MAX},
         listener,
+        peer_link::{CONCURRENT_REDIALS_MAX, Link},
     },
     observe::{logging, metrics::Metrics, traces},
-    os::{clock::Clock, random, timer::QuicRuntime},
+    os::{clock::Clock, postponable_timer::QuicRuntime, random},
     quic::{
         accept::{self, QuicAcceptor},
-        clone_detection::PeerProcesses,
+        duplicate_node_detection::PeerProcesses,
         join::Joiner,
     },
     redis::{self, RedisFrontend},
-    view::text,
+    simulated_network::{delay, partition::NetworkPartition},
+    view::text_formats,
 };
 
 const LOG_FILTER: &str = "info,fjall=warn,lsm_tree=warn";
@@ -91,12 +93,12 @@ pub struct StopHandle {
 
 impl StopHandle {
     /// Makes the node finish the requests in progress, and then stop.
-    pub fn gracefully(&self) {
+    pub fn stop_gracefully(&self) {
         self.gracefully.cancel();
     }
 
     /// Stops the node immediately, without finishing the requests in progress.
-    pub fn now(&self) {
+    pub fn stop_immediately(&self) {
         self.gracefully.cancel();
         self.now.cancel();
     }
@@ -114,18 +116,18 @@ pub fn serve(config: &NodeConfig, verbose: bool) -> Result<ExitReason, ServeErro
     if let Some(warning) = UNOPTIMISED_WARNING {
         tracing::warn!("{warning}");
     }
-    run(config, &StopHandle::default(), ProcessMode::Standalone)
+    run(config, &StopHandle::default(), EmbeddingMode::Standalone)
 }
 
 /// Runs a node inside the caller's process, and blocks until `stop` is triggered. The caller handles panics,
 /// and must not let the node continue after one.
 pub fn serve_embedded(config: &NodeConfig, stop: &StopHandle) -> Result<ExitReason, ServeError> {
-    run(config, stop, ProcessMode::Embedded)
+    run(config, stop, EmbeddingMode::Embedded)
 }
 
 /// Whether the node has the process to itself. Only then may it handle signals and panics.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum ProcessMode {
+enum EmbeddingMode {
     Standalone,
     Embedded,
 }
@@ -133,21 +135,21 @@ enum ProcessMode {
 fn run(
     config: &NodeConfig,
     stop: &StopHandle,
-    process: ProcessMode,
+    process: EmbeddingMode,
 ) -> Result<ExitReason, ServeError> {
     let clock = Clock::start();
     dns_cache::restore(&config.data_dir);
     let mut early_signals = None;
     let before_wait = || {
-        if process == ProcessMode::Standalone {
+        if process == EmbeddingMode::Standalone {
             early_signals = handle_signals_early(stop)
                 .inspect_err(|error| tracing::warn!(%error, "cannot install signal handlers"))
                 .ok();
         }
         stop.gracefully.clone()
     };
-    let booted = open::boot(config, clock, before_wait, || {
-        if process == ProcessMode::Standalone {
+    let booted = open_node::boot(config, clock, before_wait, || {
+        if process == EmbeddingMode::Standalone {
             logging::abort_on_panic();
         }
     });
@@ -158,7 +160,7 @@ fn run(
     let booted = booted.map_err(ServeError::detect_corruption)?;
     let (_signal_runtime, hangup) = early_signals.unzip();
     let sockets = Sockets::bind(config)?;
-    let runtime = build_runtime(config.threads()).map_err(ServeError::Start)?;
+    let runtime = build_runtime(config.thread_count()).map_err(ServeError::Start)?;
     let reason = runtime.block_on(Box::pin(run_node(
         config, booted, sockets, clock, stop, process, hangup,
     )));
@@ -233,7 +235,7 @@ struct Server {
     endpoint: Endpoint,
     http: tokio::net::TcpListener,
     redis: Option<(tokio::net::TcpListener, redis::RedisSettings)>,
-    public_tls: watch::Sender<files::PublicTls>,
+    public_tls: watch::Sender<files::FrontendTls>,
     http_settings: http::HttpSettings,
     links: mpsc::UnboundedReceiver<Arc<Link>>,
     joiner: Joiner,
@@ -251,14 +253,14 @@ struct HttpTasks {
 }
 
 impl HttpTasks {
-    /// Lets every connection finish its accepted requests, and waits until all have closed. Once `at_once` is
+    /// Lets every connection finish its accepted requests, and waits until all have closed. Once `force` is
     /// cancelled, waits for at most `CLOSE_TIMEOUT`.
-    async fn stop(&self, at_once: &CancellationToken) {
+    async fn stop(&self, force: &CancellationToken) {
         self.stop.cancel();
         self.tasks.close();
         // This times out only if a client does not read its response.
         let closed = timeout(STOP_TIMEOUT / 2, self.tasks.wait());
-        if at_once.run_until_cancelled(closed).await.is_none() {
+        if force.run_until_cancelled(closed).await.is_none() {
             let _ = timeout(CLOSE_TIMEOUT, self.tasks.wait()).await;
         }
     }
@@ -270,7 +272,7 @@ async fn run_node(
     sockets: Sockets,
     clock: Clock,
     stop: &StopHandle,
-    process: ProcessMode,
+    process: EmbeddingMode,
     hangup: Option<Signal>,
 ) -> Result<ExitReason, ServeError> {
     let server = build_server(config, booted, sockets, clock)?;
@@ -278,7 +280,7 @@ async fn run_node(
     let endpoint = server.endpoint.clone();
     let tasks = TaskTracker::new();
     let ended = CancellationToken::new();
-    if process == ProcessMode::Standalone {
+    if process == EmbeddingMode::Standalone {
         let buffers = &host.buffers;
         let pools = [&buffers.requests, &buffers.responses, &buffers.reads].map(Arc::clone);
         memory_monitor::spawn_memory_monitor(
@@ -302,19 +304,19 @@ async fn run_node(
     let saving = dns_cache::save_on_change(config.data_dir.clone());
     tasks.spawn(ended.clone().run_until_cancelled_owned(saving));
     let http_tasks = HttpTasks::default();
-    let (completing, thread) = server.spawn(&tasks, &http_tasks, &ended);
+    let (completing, thread) = server.spawn_tasks(&tasks, &http_tasks, &ended);
     tracing::info!(
         name = config.name,
-        memory = text::format_size(host.buffers.budget.total() as u64),
+        memory = text_formats::format_size(host.buffers.budget.total() as u64),
         listen = config.listen,
         http = config.http,
         http_connections = host.connections.limits.max_for_port(Port::Http),
-        threads = config.threads(),
+        threads = config.thread_count(),
         "serving"
     );
-    let reason = until_stopped(&host, stop).await;
-    let eviction = host.process.eviction();
-    let evicted = eviction.map(|why| rejoin::record_eviction(&config.data_dir, why));
+    let reason = await_stop_and_drain(&host, stop).await;
+    let eviction = host.process.eviction_reason();
+    let evicted = eviction.map(|why| split_brain_recovery::record_eviction(&config.data_dir, why));
     http_tasks.stop(&stop.now).await;
     endpoint.close(quic_close_code(close::SHUTDOWN), b"the node is stopping");
     let _ = timeout(CLOSE_TIMEOUT, endpoint.wait_idle()).await;
@@ -325,7 +327,7 @@ async fn run_node(
     let forced = async {
         stop.now.cancelled().await;
         // An embedded node waits longer: its process continues, and needs the data directory unlocked.
-        sleep(if process == ProcessMode::Standalone {
+        sleep(if process == EmbeddingMode::Standalone {
             CLOSE_TIMEOUT
         } else {
             STOP_TIMEOUT
@@ -355,8 +357,13 @@ async fn run_node(
         tracer.close();
     }
     let flushed = is_closed.then(|| thread.join().expect("a panic ends the process"));
-    let flush_failure = || Some(ServeError::store(&config.data_dir, &flushed?.err()?));
-    if let Some(error) = host.take_failure().or_else(flush_failure) {
+    let flush_failure = || {
+        Some(ServeError::store_failure(
+            &config.data_dir,
+            &flushed?.err()?,
+        ))
+    };
+    if let Some(error) = host.take_fatal_error().or_else(flush_failure) {
         let error = error.detect_corruption();
         tracing::error!("{error}");
         return Err(error);
@@ -401,14 +408,14 @@ fn build_server(
 ) -> Result<Server, ServeError> {
     let endpoint = build_quic_endpoint(config, &booted, sockets.quic)?;
     let http = tokio::net::TcpListener::from_std(sockets.http).map_err(ServeError::Start)?;
-    let (public_tls, tls) = watch::channel(files::PublicTls::read(config)?);
-    let member = config.own_member();
-    let member = member.map_err(|error| ServeError::config(&error))?;
+    let (public_tls, tls) = watch::channel(files::FrontendTls::read(config)?);
+    let member = config.own_ring_member();
+    let member = member.map_err(|error| ServeError::invalid_config(&error))?;
     let http_bound = http.local_addr().map_err(ServeError::Start)?;
     let redis = match sockets.redis {
         Some(listener) => {
             let bound = listener.local_addr().map_err(ServeError::Start)?;
-            let address = address::OwnAddress::new(bound, &member.address);
+            let address = advertised_address::OwnAddress::new(bound, &member.address);
             let listener = tokio::net::TcpListener::from_std(listener);
             let buckets = config.redis_databases();
             let seed = u64::from_le_bytes(random::random()?);
@@ -430,7 +437,7 @@ fn build_server(
     };
     let cluster = booted.credentials.identity().cluster;
     let (links, new_links) = mpsc::unbounded_channel();
-    let dialler = Dialler {
+    let dialler = PeerDialler {
         hello: Hello::new(cluster, &config.name, booted.ring.epoch().get()),
         credentials: booted.credentials.into(),
         links,
@@ -444,11 +451,11 @@ fn build_server(
         store_thread::start(booted.engine, durability, syncs, commit_watchdog.clone())
             .map_err(ServeError::Start)?;
     let reader = commands.reader().clone();
-    let buffers = Buffers::new(booted.budget);
+    let buffers = BufferPools::new(booted.budget);
     let watching = watchdog.clone();
-    let read = move |command| watching.watch(|| store_thread::read(&reader, command));
+    let read = move |command| watching.run_monitored(|| store_thread::read(&reader, command));
     let (readers, reads) = Readers::new(&buffers.reads, read);
-    let host = Arc::new(Host::new(HostParts {
+    let host = Arc::new(Host::new(HostDependencies {
         node: booted.node,
         process: booted.process,
         tokens: booted.tokens,
@@ -470,7 +477,9 @@ fn build_server(
             commit_watchdog,
         },
     }));
-    host.set_revoked_tokens(reload::parse_credential_ids(&config.revoked_tokens));
+    host.set_revoked_tokens(reload_credentials::parse_credential_ids(
+        &config.revoked_tokens,
+    ));
     Ok(Server {
         host,
         endpoint,
@@ -481,7 +490,7 @@ fn build_server(
             allowed_hosts: config.http_allowed_hosts.clone(),
             origins: config.http_origins.clone(),
             plaintext: config.plaintext.into(),
-            address: address::OwnAddress::new(http_bound, &member.address),
+            address: advertised_address::OwnAddress::new(http_bound, &member.address),
         },
         links: new_links,
         joiner: booted.joiner,
@@ -495,7 +504,7 @@ fn build_server(
 impl Server {
     /// Starts every task. Returns the handles of the two that must end last: the store's thread, and
     /// the task that passes its results to the node.
-    fn spawn(
+    fn spawn_tasks(
         self,
         tasks: &TaskTracker,
         http_tasks: &HttpTasks,
@@ -503,7 +512,7 @@ impl Server {
     ) -> (JoinHandle<()>, StoreJoinHandle) {
         let host = self.host;
         let joiner = Arc::new(self.joiner);
-        let running = run_links(
+        let running = run_peer_links(
             host.clone(),
             joiner.clone(),
             self.links,
@@ -559,7 +568,10 @@ impl Server {
         });
         let reporting = host.clone();
         let stop = ended.clone();
-        tasks.spawn(async move { stop.run_until_cancelled(reporting.report_load()).await });
+        tasks.spawn(async move {
+            stop.run_until_cancelled(reporting.run_load_reporter())
+                .await
+        });
         tasks.spawn(
             ended
                 .clone()
@@ -581,7 +593,7 @@ impl Server {
 }
 
 /// Runs every link to a peer, until a newer link replaces it or the node stops.
-async fn run_links(
+async fn run_peer_links(
     host: Arc<Host>,
     joiner: Arc<Joiner>,
     mut links: mpsc::UnboundedReceiver<Arc<Link>>,
@@ -589,7 +601,7 @@ async fn run_links(
     tasks: TaskTracker,
     ended: CancellationToken,
 ) {
-    let redials = Arc::new(Semaphore::new(REDIALS_MAX));
+    let redials = Arc::new(Semaphore::new(CONCURRENT_REDIALS_MAX));
     while let Some(Some(link)) = ended.run_until_cancelled(links.recv()).await {
         let redials = redials.clone();
         let joiner = joiner.clone();
@@ -597,14 +609,14 @@ async fn run_links(
         let ended = ended.clone();
         let host = host.clone();
         tasks.spawn(async move {
-            let introduce = |name: &str| host.peer_hello(name);
+            let make_hello = |name: &str| host.build_peer_hello(name);
             // Biased: stopping comes first.
             tokio::select! {
                 biased;
                 () = ended.cancelled() => {}
-                () = link.until_replaced() => {}
+                () = link.wait_until_replaced() => {}
                 () = host.stop_if_duplicate(&link) => {}
-                () = link.run(endpoint, &redials, introduce, |peer| host.check_user(peer)) => {}
+                () = link.run(endpoint, &redials, make_hello, |peer| host.check_user(peer)) => {}
                 () = joiner.fetch_config_on_removal(&host, &link) => {}
             }
         });
@@ -612,7 +624,7 @@ async fn run_links(
 }
 
 /// Waits for the stop signal, and then for the requests in progress to complete.
-async fn until_stopped(host: &Host, stop: &StopHandle) -> ExitReason {
+async fn await_stop_and_drain(host: &Host, stop: &StopHandle) -> ExitReason {
     // Biased: a failed store stops the node immediately.
     tokio::select! {
         biased;
@@ -661,7 +673,7 @@ async fn host_status_ticker(
         let host = host.clone();
         // Check the disk on a blocking thread, so that a hanging disk cannot stall requests.
         let check = spawn_blocking(move || {
-            host.set_host_status(host.check_disk());
+            host.set_host_status(host.poll_disk_and_compact());
             if let Some(others) = host.peer_addresses() {
                 membership_file.save(&others);
             }
@@ -672,7 +684,7 @@ async fn host_status_ticker(
         };
         membership_file = checked;
         ended
-            .run_until_cancelled(clock.tick(HOST_STATUS_EVERY))
+            .run_until_cancelled(clock.sleep_until_next_tick(HOST_STATUS_EVERY))
             .await;
     }
 }
@@ -698,7 +710,7 @@ async fn handle_stop_signals(stop: StopHandle) {
         tracing::warn!("cannot install signal handlers: graceful shutdown is not possible");
         return;
     };
-    for then in [StopHandle::gracefully, StopHandle::now] {
+    for then in [StopHandle::stop_gracefully, StopHandle::stop_immediately] {
         tokio::select! {
             biased;
             _ = terminate.recv() => {}

@@ -6,7 +6,7 @@ use std::{
 };
 
 use quorate_client::tls::{Role, TlsError};
-use quorate_core::storage::identity::IdentityError;
+use quorate_core::storage::data_dir_identity::IdentityError;
 use quorate_store::{DiskEngine, OpenError};
 
 use super::ValidationErrors;
@@ -219,7 +219,7 @@ pub enum ServeError {
 }
 
 impl ServeError {
-    pub(crate) fn store(dir: &Path, error: &impl std::fmt::Display) -> Self {
+    pub(crate) fn store_failure(dir: &Path, error: &impl std::fmt::Display) -> Self {
         let (dir, reason) = (dir.to_owned(), error.to_string());
         Self::Store { dir, reason }
     }
@@ -242,7 +242,7 @@ impl ServeError {
     }
 
     /// Creates the error for a configuration with a single problem.
-    pub(crate) fn config(error: &dyn std::fmt::Display) -> Self {
+    pub(crate) fn invalid_config(error: &dyn std::fmt::Display) -> Self {
         ValidationErrors(vec![error.to_string()]).into()
     }
 

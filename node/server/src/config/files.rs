@@ -72,21 +72,21 @@ pub(crate) fn read_credentials(config: &NodeConfig) -> Result<Credentials, Serve
 }
 
 /// The server certificates of the HTTPS and Redis ports, whose clients need no certificate.
-pub(crate) struct PublicTls {
+pub(crate) struct FrontendTls {
     pub(crate) redis: TlsAcceptor,
     pub(crate) http: TlsAcceptor,
-    pub(crate) redis_certificate: PublicCertificate,
-    pub(crate) http_certificate: PublicCertificate,
+    pub(crate) redis_certificate: FrontendCertificate,
+    pub(crate) http_certificate: FrontendCertificate,
 }
 
 /// The server certificate of one front end.
-pub(crate) struct PublicCertificate {
+pub(crate) struct FrontendCertificate {
     pub(crate) der: CertificateDer<'static>,
     /// The setting that names the certificate; `None` if it is the node's own.
     pub(crate) setting: Option<&'static str>,
 }
 
-impl PublicTls {
+impl FrontendTls {
     pub(crate) fn read(config: &NodeConfig) -> Result<Self, ServeError> {
         let (redis, redis_certificate) =
             read_tls_acceptor(config, "redis_tls", config.redis_tls.as_ref())?;
@@ -106,7 +106,7 @@ fn read_tls_acceptor(
     config: &NodeConfig,
     setting: &'static str,
     other: Option<&CertificateFiles>,
-) -> Result<(TlsAcceptor, PublicCertificate), ServeError> {
+) -> Result<(TlsAcceptor, FrontendCertificate), ServeError> {
     let (cert, key) = other.map_or((&config.tls.cert, &config.tls.key), |other| {
         (&other.cert, &other.key)
     });
@@ -116,7 +116,7 @@ fn read_tls_acceptor(
     let der = CertificateDer::from_pem_file(cert)
         .map_err(|error| ServeError::io(cert, io::Error::other(error)))?;
     let setting = other.map(|_| setting);
-    Ok((Arc::new(tls).into(), PublicCertificate { der, setting }))
+    Ok((Arc::new(tls).into(), FrontendCertificate { der, setting }))
 }
 
 /// The content of `cluster.key` or `token.key`.
@@ -165,7 +165,7 @@ fn check_file_is_private(path: &Path) -> Result<(), ServeError> {
 
 /// Returns the keys of the QUIC endpoint. They stay the same across restarts, so that peers and clients
 /// accept the stateless resets of a restarted node, and notice the restart immediately.
-pub(crate) fn endpoint_keys(path: &Path) -> Result<EndpointKeys, ServeError> {
+pub(crate) fn read_quic_endpoint_keys(path: &Path) -> Result<EndpointKeys, ServeError> {
     let io = |source| ServeError::io(path, source);
     match fs::read(path) {
         Ok(bytes) => {

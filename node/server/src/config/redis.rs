@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 /// How to handle a `MULTI` transaction that spans several keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum RedisMulti {
+pub enum MultiKeyTransactionPolicy {
     /// Rejects the transaction. The default, because the application may rely on atomicity.
     #[default]
     #[serde(rename = "refuse")]
@@ -17,7 +17,7 @@ pub enum RedisMulti {
 /// Whether the writes of one Redis connection to different keys may overtake each other.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum RedisPipeline {
+pub enum PipelineOrdering {
     /// Writes take effect in order, as in Redis. Each waits for the previous one.
     #[default]
     InOrder,

@@ -6,7 +6,7 @@ use bytesize::ByteSize;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 use toml::Value;
 
-use crate::view::text::parse_duration;
+use crate::view::text_formats::parse_duration;
 
 /// A number of bytes, written like `"512MiB"` or `"8GiB"`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

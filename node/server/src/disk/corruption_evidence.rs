@@ -8,7 +8,7 @@ use std::{
 
 use quorate_wire::{ConditionKind, NodeCondition};
 
-use crate::{config::files::write_durably, view::text::format_size};
+use crate::{config::files::write_durably, view::text_formats::format_size};
 
 /// Holds the number of records that have failed their checksum. Their repair leaves no other trace.
 const RECORD_COUNT_FILE: &str = "engine.corrupt-records";

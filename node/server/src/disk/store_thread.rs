@@ -15,8 +15,8 @@ use std::{
 use prometheus_client::metrics::histogram::Histogram;
 use quorate_core::storage::{Command, Completion, Table, Unreadable, Write};
 use quorate_store::{
-    self, CommitError, CommitWorker, DiskEngine, DiskReader, Durability, Engine, Persist,
-    ScanBounds, StorePage,
+    self, CommitError, CommitWorker, DiskEngine, DiskReader, Durability, Engine, ScanBounds,
+    StoreScanPage, SyncMode,
 };
 use tokio::sync::mpsc;
 
@@ -151,21 +151,23 @@ impl Engine for TimedEngine {
         self.engine.get(table, key)
     }
 
-    fn scan(&self, table: Table, bounds: &ScanBounds) -> Result<StorePage, Unreadable> {
+    fn scan(&self, table: Table, bounds: &ScanBounds) -> Result<StoreScanPage, Unreadable> {
         self.engine.scan(table, bounds)
     }
 
-    fn commit(&mut self, writes: &[Write], persist: Persist) -> Result<(), CommitError> {
+    fn commit(&mut self, writes: &[Write], persist: SyncMode) -> Result<(), CommitError> {
         let start = Instant::now();
-        let outcome = self.watchdog.watch(|| self.engine.commit(writes, persist));
-        if persist == Persist::Now {
+        let outcome = self
+            .watchdog
+            .run_monitored(|| self.engine.commit(writes, persist));
+        if persist == SyncMode::Now {
             self.sync_latency.observe(start.elapsed().as_secs_f64());
         }
         outcome
     }
 
     fn flush(&mut self) -> Result<(), CommitError> {
-        self.watchdog.watch(|| self.engine.flush())
+        self.watchdog.run_monitored(|| self.engine.flush())
     }
 
     fn disk_bytes(&self) -> u64 {

@@ -15,16 +15,16 @@ pub(crate) struct Watchdog {
 }
 
 impl Watchdog {
-    fn call_starts(&self) -> MutexGuard<'_, Vec<Instant>> {
+    fn lock_call_start_times(&self) -> MutexGuard<'_, Vec<Instant>> {
         self.call_starts.lock().expect("a panic ends the process")
     }
 
     /// Runs a call that may block on the disk.
-    pub(crate) fn watch<T>(&self, call: impl FnOnce() -> T) -> T {
+    pub(crate) fn run_monitored<T>(&self, call: impl FnOnce() -> T) -> T {
         let start = Instant::now();
-        self.call_starts().push(start);
+        self.lock_call_start_times().push(start);
         let result = call();
-        let mut call_starts = self.call_starts();
+        let mut call_starts = self.lock_call_start_times();
         if let Some(own) = call_starts.iter().position(|at| *at == start) {
             call_starts.swap_remove(own);
         }
@@ -33,7 +33,7 @@ impl Watchdog {
 
     /// True while any call has been running for longer than [`HANG_TIMEOUT`].
     pub(crate) fn has_hanging_call(&self) -> bool {
-        self.call_starts()
+        self.lock_call_start_times()
             .iter()
             .any(|at| at.elapsed() > HANG_TIMEOUT)
     }

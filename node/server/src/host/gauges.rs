@@ -6,24 +6,24 @@ use quorate_ring::NodeId;
 use super::Host;
 use crate::{
     observe::metrics::{ClusterState, GaugeSnapshot},
-    os::process,
+    os::process_stats,
 };
 
 impl Host {
     /// Updates the gauges that are too expensive to update with every request.
     fn update_cluster_gauges(&self) {
-        let inner = self.inner();
+        let inner = self.lock_state();
         let node = &inner.node;
         let config = node.view().config().clone();
-        let pairs = node.view().pair_reports();
-        let placements = node.view().placements();
+        let pairs = node.view().peer_sync_reports();
+        let placements = node.view().bucket_placements();
         let progress = node.view().ring_change_progress();
         let rebuilding = (
             node.view().is_rebuilding(),
             node.view().rebuild_transfers_left(),
         );
         let quarantine = node.view().quarantine_totals();
-        let received_bytes = node.view().received_bytes();
+        let received_bytes = node.view().transfer_bytes_received();
         let site_lags = node.view().site_lags();
         let gc_blocker = node.view().gc_blocker();
         let mut peers = config
@@ -36,7 +36,7 @@ impl Host {
         let rtt = links.filter_map(|link| link.round_trip_time());
         let rtt = rtt.map(|(name, rtt)| (name, rtt.as_secs_f64())).collect();
         let (hints, hint_bytes_max) = node.view().hints_by_owner();
-        let name = |id| node.view().name_of(id);
+        let name = |id| node.view().node_name(id);
         self.metrics
             .hints
             .update_gauges(&hints, hint_bytes_max, &name);
@@ -48,11 +48,11 @@ impl Host {
         self.metrics.cluster.update_gauges(&ClusterState {
             config: &config,
             are_peers_upgraded,
-            me: NodeId::of_name(&self.name),
+            me: NodeId::from_name(&self.name),
             placements: &placements,
             site_lags: &site_lags,
             gc_blocker,
-            uptime: self.clock.mono().since(Instant::START),
+            uptime: self.clock.monotonic_now().since(Instant::START),
             progress,
             received_bytes,
             rebuilding,
@@ -66,9 +66,9 @@ impl Host {
 
     pub(crate) fn metrics_text(&self) -> String {
         let snapshot = {
-            let inner = &mut *self.inner();
+            let inner = &mut *self.lock_state();
             let exists = |bucket: &str| inner.node.view().bucket(bucket).is_some();
-            inner.bucket_labels.retain(exists);
+            inner.bucket_labels.prune_dropped_buckets(exists);
             let mut members = [0; 3];
             for member in inner.node.view().members() {
                 let state = inner
@@ -79,26 +79,26 @@ impl Host {
                 members[state as usize - MemberState::Up as usize] += 1;
             }
             GaugeSnapshot {
-                in_flight: inner.node.view().in_flight(),
+                in_flight: inner.node.view().requests_in_flight(),
                 epoch: inner.node.view().config().epoch.get(),
                 members,
                 unreachable: inner.node.view().unreachable_members().len(),
-                uptime: self.clock.mono().since(Instant::START),
+                uptime: self.clock.monotonic_now().since(Instant::START),
                 busy_time: inner.busy_time,
                 reads_in_flight: inner.reads_in_flight,
                 disk_bytes: inner.disk.used_bytes,
                 disk_free: inner.disk.free_bytes.unwrap_or(0),
-                background_share: inner.node.view().background_share(),
-                repaired_records: inner.node.view().repaired_records(),
+                background_share: inner.node.view().background_time_share(),
+                repaired_records: inner.node.view().repaired_corrupt_count(),
                 job_times: inner.node.view().background_time_by_job(),
                 feed_logs: inner.node.view().feed_log_stats(),
-                waiters: inner.node.view().waiters(),
-                tombstones: inner.node.view().tombstones(),
-                hedging: inner.node.view().hedging(),
+                waiters: inner.node.view().long_poll_count(),
+                tombstones: inner.node.view().tombstone_counts(),
+                hedging: inner.node.view().hedged_read_stats(),
             }
         };
         self.update_cluster_gauges();
         self.metrics.set_connection_gauges(&self.connections);
-        process::metrics_text() + &self.metrics.encode(&snapshot)
+        process_stats::metrics_text() + &self.metrics.encode(&snapshot)
     }
 }

@@ -22,12 +22,12 @@ use tokio::sync::watch;
 use super::Host;
 use crate::{
     access::user::certificate_id,
-    config::files::{PublicCertificate, PublicTls},
+    config::files::{FrontendCertificate, FrontendTls},
     disk::watchdog::HANG_TIMEOUT,
-    net::address::OwnAddress,
+    net::advertised_address::OwnAddress,
     view::{
-        health::{RENEW_ADVICE, disk_full, expiry_warning},
-        text::format_size,
+        health::{RENEW_ADVICE, certificate_expiry_warning, disk_full_condition},
+        text_formats::format_size,
     },
 };
 
@@ -40,7 +40,7 @@ const FJALL_BYTES_MAX: u64 = 30_000_000_000;
 /// The task that keeps the node's conditions up to date.
 pub(crate) struct HealthMonitor {
     pub(crate) host: Arc<Host>,
-    pub(crate) tls: watch::Receiver<PublicTls>,
+    pub(crate) tls: watch::Receiver<FrontendTls>,
     pub(crate) http: OwnAddress,
     pub(crate) redis: Option<OwnAddress>,
 }
@@ -50,27 +50,27 @@ impl HealthMonitor {
     pub(crate) async fn run(self) {
         let mut log = ConditionLog::default();
         loop {
-            let mut observed = self.disk_conditions();
-            observed.extend(self.credential_conditions());
-            observed.extend(self.front_end_conditions());
+            let mut observed = self.disk_health_conditions();
+            observed.extend(self.node_certificate_warnings());
+            observed.extend(self.frontend_certificate_warnings());
             observed.extend(self.host.second_cluster_condition());
-            log.update(&self.host.drive_node(|inner, now| {
-                inner.node.handle_host_conditions(now, observed);
-                inner.node.view().conditions()
+            log.log_condition_changes(&self.host.drive_node(|inner, now| {
+                inner.node.handle_host_health(now, observed);
+                inner.node.view().health_conditions()
             }));
             self.host.service_changed.notify_one();
             tokio::select! {
                 biased;
                 () = self.host.disk.checked.notified() => {}
-                () = self.host.clock.tick(CHECK_INTERVAL) => {}
+                () = self.host.clock.sleep_until_next_tick(CHECK_INTERVAL) => {}
             }
         }
     }
 
-    fn disk_conditions(&self) -> Vec<NodeCondition> {
+    fn disk_health_conditions(&self) -> Vec<NodeCondition> {
         let Host { name, disk, .. } = &*self.host;
         let mut all = Vec::new();
-        let inner = self.host.inner();
+        let inner = self.host.lock_state();
         let is_commit_late = disk.commit_watchdog.has_hanging_call();
         if disk.watchdog.has_hanging_call() || (is_commit_late && !inner.disk.is_stalled) {
             let message = format!(
@@ -87,7 +87,7 @@ impl HealthMonitor {
         }
         all.extend(engine_size_warning(
             name,
-            inner.store.reader().engine(),
+            inner.store.reader().engine_kind(),
             inner.disk.used_bytes,
         ));
         let needed = disk.free_min.saturating_add(inner.disk.compaction_bytes);
@@ -95,22 +95,23 @@ impl HealthMonitor {
             && inner.disk.free_bytes.is_some_and(|free| free < needed);
         all.extend(inner.disk.evidence.health_condition(name, lacks_space));
         let free = inner.node.view().free_bytes_if_low();
-        all.extend(free.map(|free| disk_full(name, free)));
+        all.extend(free.map(|free| disk_full_condition(name, free)));
         all
     }
 
     /// Checks the certificates with which this node connects to its peers.
-    fn credential_conditions(&self) -> Vec<NodeCondition> {
+    fn node_certificate_warnings(&self) -> Vec<NodeCondition> {
         let name = &self.host.name;
         let credentials = self.host.credentials();
         let end = credentials.expiry();
-        let own = expiry_warning(&format!("a certificate of {name}"), end.own, RENEW_ADVICE);
+        let own =
+            certificate_expiry_warning(&format!("a certificate of {name}"), end.own, RENEW_ADVICE);
         let has_peers = self
             .host
-            .config()
+            .cluster_config()
             .voters
             .iter()
-            .any(|voter| voter.node != NodeId::of_name(name));
+            .any(|voter| voter.node != NodeId::from_name(name));
         // Peers disconnect a node whose own certificate has expired. They do not check the CA's expiry.
         let mut all = Vec::from_iter(own.map(|own| NodeCondition {
             critical: has_peers && own.kind == ConditionKind::CertificateExpired,
@@ -127,7 +128,7 @@ impl HealthMonitor {
                 ),
             });
         }
-        all.extend(expiry_warning(
+        all.extend(certificate_expiry_warning(
             &format!("the CA certificate of {name}"),
             end.ca,
             RENEW_ADVICE,
@@ -148,7 +149,7 @@ impl HealthMonitor {
     }
 
     /// Checks the certificates that HTTPS and Redis clients see.
-    fn front_end_conditions(&self) -> Vec<NodeCondition> {
+    fn frontend_certificate_warnings(&self) -> Vec<NodeCondition> {
         let name = &self.host.name;
         let tls = self.tls.borrow();
         let mut all = Vec::from_iter(check_public_certificate(
@@ -184,20 +185,20 @@ fn engine_size_warning(name: &str, engine: EngineKind, bytes: u64) -> Option<Nod
 /// Checks the certificate that node `name` shows to the clients at `address`.
 fn check_public_certificate(
     name: &str,
-    certificate: &PublicCertificate,
+    certificate: &FrontendCertificate,
     address: &OwnAddress,
 ) -> Option<NodeCondition> {
     // A separate certificate may be meant for the name of a load balancer, which the node does not know.
     if let Some(setting) = certificate.setting {
         let subject = format!("the {setting} certificate of {name}");
-        return expiry_warning(
+        return certificate_expiry_warning(
             &subject,
             Identity::expiry(&certificate.der).ok()?,
             "replace it",
         );
     }
     let host = &address.host;
-    (address.advertised().is_some() && !certificate_covers(&certificate.der, host)).then(|| {
+    (address.advertised().is_some() && !certificate_covers_host(&certificate.der, host)).then(|| {
         let message = format!(
             "the certificate of {name} does not cover its address {host}, so HTTPS and Redis TLS \
              clients reject it there: issue a new one (quorate tls node --name {name} --host \
@@ -207,7 +208,7 @@ fn check_public_certificate(
     })
 }
 
-fn certificate_covers(certificate: &CertificateDer<'_>, host: &str) -> bool {
+fn certificate_covers_host(certificate: &CertificateDer<'_>, host: &str) -> bool {
     let parsed = ParsedCertificate::try_from(certificate).ok();
     let both = parsed.zip(ServerName::try_from(host).ok());
     both.is_some_and(|(parsed, host)| verify_server_name(&parsed, &host).is_ok())
@@ -219,7 +220,7 @@ struct ConditionLog(BTreeMap<(ConditionKind, bool), Instant>);
 
 impl ConditionLog {
     /// Logs the conditions that have begun or ended, and those that are due for a reminder.
-    fn update(&mut self, conditions: &[NodeCondition]) {
+    fn log_condition_changes(&mut self, conditions: &[NodeCondition]) {
         let before = std::mem::take(&mut self.0);
         for NodeCondition {
             kind,
@@ -256,7 +257,7 @@ impl Host {
     /// Returns a condition under which this node cannot serve clients, if it has one. Conditions of the
     /// host take precedence over the node's membership.
     pub(crate) fn critical_condition(&self) -> Option<NodeCondition> {
-        let all = self.inner().node.view().conditions();
+        let all = self.lock_state().node.view().health_conditions();
         all.into_iter().find(|condition| condition.critical)
     }
 }

@@ -2,27 +2,31 @@
 
 use std::{sync::Arc, time::Duration};
 
-use quorate_core::message::{LoadReport, Message, TrafficClass};
+use quorate_core::message::{ClientTrafficReport, Message, TrafficClass};
 use quorate_ring::NodeId;
 use tokio::time::sleep;
 
 use super::Host;
-use crate::{net::link::Link, os::clock::until_tick};
+use crate::{net::peer_link::Link, os::clock::time_until_next_tick};
 
 impl Host {
     /// Reports each second's load to this node, its neighbours and the watchers (nodes with an open
     /// dashboard). Idle seconds are skipped, as peers assume zero load by default. A watcher always reports
     /// to all peers.
-    pub(crate) async fn report_load(&self) {
+    pub(crate) async fn run_load_reporter(&self) {
         loop {
-            sleep(until_tick(self.report_time_ms(), Duration::from_secs(1))).await;
+            sleep(time_until_next_tick(
+                self.report_time_ms(),
+                Duration::from_secs(1),
+            ))
+            .await;
             let ended = (self.report_time_ms() / 1_000).saturating_sub(1);
             let load = &self.metrics.load;
             let mut report = load.take_report(ended);
-            self.record_load(NodeId::of_name(&self.name), &report);
-            let empty = LoadReport {
+            self.record_load(NodeId::from_name(&self.name), &report);
+            let empty = ClientTrafficReport {
                 second: ended,
-                ..LoadReport::default()
+                ..ClientTrafficReport::default()
             };
             let is_empty = report == empty;
             let watchers = if is_empty {
@@ -30,7 +34,7 @@ impl Host {
             } else {
                 load.publish(&report)
             };
-            let is_watching = load.is_watching(ended);
+            let is_watching = load.has_open_dashboard(ended);
             report.is_dashboard_open = is_watching;
             let message = Message::Load(Box::new(report));
             let now = self.report_time_ms() / 1_000;
@@ -46,15 +50,15 @@ impl Host {
     /// Returns each reachable peer with its link, and whether it is a neighbour.
     fn reachable_links(&self) -> Vec<(NodeId, Arc<Link>, bool)> {
         let links = self.peer_links().into_iter();
-        let inner = self.inner();
+        let inner = self.lock_state();
         let view = inner.node.view();
-        let reached = links.filter(|(peer, _)| view.reaches(*peer));
+        let reached = links.filter(|(peer, _)| view.can_reach(*peer));
         reached
-            .map(|(peer, link)| (peer, link, view.is_neighbour(peer)))
+            .map(|(peer, link)| (peer, link, view.is_gossip_neighbour(peer)))
             .collect()
     }
 
-    pub(super) fn record_load(&self, from: NodeId, report: &LoadReport) {
+    pub(super) fn record_load(&self, from: NodeId, report: &ClientTrafficReport) {
         let now = self.report_time_ms() / 1_000;
         self.metrics.load.record_report(now, from, report);
         if !report.is_dashboard_open {
@@ -81,7 +85,7 @@ impl Host {
 
     /// The names of all members, with their ids.
     pub(crate) fn member_names(&self) -> Vec<(NodeId, String)> {
-        let members = self.inner().node.view().members().into_iter();
+        let members = self.lock_state().node.view().members().into_iter();
         members.map(|member| (member.id, member.name)).collect()
     }
 }

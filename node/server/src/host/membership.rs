@@ -11,12 +11,12 @@ use quorate_ring::{Member, NodeId};
 use quorate_wire::ErrorBody;
 
 use super::Host;
-use crate::net::link::Link;
+use crate::net::peer_link::Link;
 
 impl Host {
     /// Returns the outgoing connection to a peer.
-    pub(crate) fn link_to(&self, node: NodeId) -> Option<Arc<Link>> {
-        self.inner().links.get(&node).cloned()
+    pub(crate) fn link_to_peer(&self, node: NodeId) -> Option<Arc<Link>> {
+        self.lock_state().links.get(&node).cloned()
     }
 
     /// Handles a join request. `unopenable` is the sender's error message if its store is corrupt.
@@ -28,21 +28,25 @@ impl Host {
         self.drive_node(|inner, now| match unopenable {
             Some(message) => {
                 // The periodic disk check may not have passed on the newest gaps yet.
-                inner.node.handle_gaps(inner.store.reader().gaps());
-                inner.node.handle_unopenable_report(now, member, message)
+                inner
+                    .node
+                    .handle_lost_ranges(inner.store.reader().lost_token_ranges());
+                inner
+                    .node
+                    .handle_peer_store_unopenable(now, member, message)
             }
             None => inner.node.handle_join_request(now, member),
         })
     }
 
     /// Handles the response of member `from` to a repeated join request.
-    pub(crate) fn on_join_reply(&self, from: NodeId, welcome: &JoinResponse) {
-        self.drive_node(|inner, now| inner.node.handle_join_response(now, from, welcome));
+    pub(crate) fn on_join_response(&self, from: NodeId, response: &JoinResponse) {
+        self.drive_node(|inner, now| inner.node.handle_join_response(now, from, response));
     }
 
     /// Whether this node has a connection to any other node.
     pub(crate) fn has_outbound_connection(&self) -> bool {
-        let inner = self.inner();
+        let inner = self.lock_state();
         inner
             .links
             .values()
@@ -56,39 +60,44 @@ impl Host {
 
     /// True for a node that has joined the cluster, but has not been given partitions of the ring yet.
     pub(crate) fn awaits_partitions(&self) -> bool {
-        let inner = self.inner();
+        let inner = self.lock_state();
         let member = inner
             .node
             .view()
             .config()
-            .member(NodeId::of_name(&self.name));
+            .member(NodeId::from_name(&self.name));
         member.is_none() && !inner.node.view().has_left()
     }
 
     /// True while this node is not yet staged or has been removed, and so may only send join requests.
     pub(crate) fn is_unadmitted(&self) -> bool {
-        self.inner()
+        self.lock_state()
             .node
             .view()
-            .is_unadmitted(NodeId::of_name(&self.name))
+            .awaits_join_approval(NodeId::from_name(&self.name))
     }
 
     /// True if `node` waits to be staged, and was never removed.
     pub(crate) fn is_pending_member(&self, node: NodeId) -> bool {
-        let inner = self.inner();
+        let inner = self.lock_state();
         let view = inner.node.view();
-        view.is_unadmitted(node) && !view.config().removed.contains(&node)
+        view.awaits_join_approval(node) && !view.config().removed.contains(&node)
     }
 
     /// True if the configuration lists `node` as removed.
     pub(crate) fn is_removed(&self, node: NodeId) -> bool {
-        self.inner().node.view().config().removed.contains(&node)
+        self.lock_state()
+            .node
+            .view()
+            .config()
+            .removed
+            .contains(&node)
     }
 
     /// Waits until `node` is no longer a peer. A change of its address does not end the wait.
-    pub(crate) async fn until_removed(&self, node: NodeId) {
-        while let Some(link) = self.link_to(node) {
-            link.until_replaced().await;
+    pub(crate) async fn wait_until_peer_removed(&self, node: NodeId) {
+        while let Some(link) = self.link_to_peer(node) {
+            link.wait_until_replaced().await;
         }
     }
 }

@@ -12,23 +12,23 @@ use std::{
 
 use mimalloc::sys::{mi_option_arena_purge_min_size, mi_option_purge_delay};
 
-use crate::{access::Connections, memory::pool::BytePool, os::process::resident_memory};
+use crate::{access::Connections, memory::pool::BytePool, os::process_stats::resident_memory};
 
 /// The assumed maximum growth rate of the process, which determines the pause between two checks.
 const GROWTH_BYTES_PER_MS: usize = 2 << 20;
-const PAUSE_MIN: Duration = Duration::from_millis(5);
+const CHECK_INTERVAL_MIN: Duration = Duration::from_millis(5);
 /// The minimum pause while the pools are blocked, which can last long with thousands of idle connections.
-const PAUSE_WHILE_BLOCKED: Duration = Duration::from_millis(25);
-const PAUSE_MAX: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL_WHILE_BLOCKED: Duration = Duration::from_millis(25);
+const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(1);
 /// While memory use is low, a pause also lasts until the process has used `pause / PAUSE_CPU_DIVISOR` of CPU
 /// time. A process cannot grow without running, so this lets an idle node sleep, and delays no busy one.
-const PAUSE_CPU_DIVISOR: u32 = 16;
+const CPU_TIME_SLEEP_DIVISOR: u32 = 16;
 /// Shorter pauses ignore the CPU time, because the kernel's CPU timers may have a resolution of 10 ms.
-const CPU_PAUSE_MIN: Duration = Duration::from_millis(50);
+const CPU_TIME_SLEEP_MIN: Duration = Duration::from_millis(50);
 /// How long the allocator keeps returning freed memory immediately after memory use was last high.
-const EAGER_PURGE_TIME: Duration = Duration::from_secs(5);
+const ALLOCATOR_EAGER_PURGE_TIME: Duration = Duration::from_secs(5);
 /// The bytes left available in each pool when memory is critical; enough for requests with small values.
-const SPARE_BYTES: usize = 1 << 20;
+const LOW_MEMORY_POOL_BYTES: usize = 1 << 20;
 /// Transparent huge pages are disabled when less of the budget is free, because partly used huge pages waste
 /// tens of MiB.
 const HUGE_PAGES_FREE_MIN: usize = 256 << 20;
@@ -73,16 +73,16 @@ pub(crate) fn spawn_memory_monitor(
                     mimalloc::collect(true);
                 }
             } else if was_large
-                .take_if(|at| at.elapsed() > EAGER_PURGE_TIME)
+                .take_if(|at| at.elapsed() > ALLOCATOR_EAGER_PURGE_TIME)
                 .is_some()
             {
                 set(defaults);
             }
             if bytes > critical {
                 blocked.get_or_insert_with(|| {
-                    pools
-                        .each_ref()
-                        .map(|pool| pool.charge(pool.max() - SPARE_BYTES))
+                    pools.each_ref().map(|pool| {
+                        pool.reserve_without_waiting(pool.max() - LOW_MEMORY_POOL_BYTES)
+                    })
                 });
             } else {
                 blocked = None;
@@ -92,14 +92,14 @@ pub(crate) fn spawn_memory_monitor(
             let pause =
                 Duration::from_millis((large.saturating_sub(bytes) / GROWTH_BYTES_PER_MS) as u64);
             let least = if blocked.is_some() {
-                PAUSE_WHILE_BLOCKED
+                CHECK_INTERVAL_WHILE_BLOCKED
             } else {
-                PAUSE_MIN
+                CHECK_INTERVAL_MIN
             };
-            let pause = pause.clamp(least, PAUSE_MAX);
+            let pause = pause.clamp(least, CHECK_INTERVAL_MAX);
             let began = Instant::now();
-            if was_large.is_none() && !is_short && pause >= CPU_PAUSE_MIN {
-                sleep_for_cpu_time(pause / PAUSE_CPU_DIVISOR);
+            if was_large.is_none() && !is_short && pause >= CPU_TIME_SLEEP_MIN {
+                sleep_for_cpu_time(pause / CPU_TIME_SLEEP_DIVISOR);
             }
             thread::sleep(pause.saturating_sub(began.elapsed()));
         }

@@ -3,14 +3,14 @@
 use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
-use quorate_core::date_in_id;
-use quorate_wire::{Request, Response, WriterPool};
+use quorate_core::send_time_in_op_id;
+use quorate_wire::{OpIdAllocator, Request, Response};
 
 use crate::os::random::random;
 
 /// The node's pool of [writers](quorate_wire::op_id). Clones share it.
 #[derive(Clone, Default)]
-pub(super) struct OpIdPool(Arc<Mutex<WriterPool>>);
+pub(super) struct OpIdPool(Arc<Mutex<OpIdAllocator>>);
 
 /// The id of a write in progress. Dropping a node-assigned id discards its writer id instead of reusing it.
 pub(super) struct PendingOpId {
@@ -32,12 +32,12 @@ impl OpIdPool {
         if let Ok(named) = write.op_id[..].try_into() {
             let id = u128::from_be_bytes(named);
             // Client libraries flag their retries. Any other id must be treated as a possible retry.
-            write.retry = write.resent || date_in_id(id, time_ms).is_none();
+            write.retry = write.resent || send_time_in_op_id(id, time_ms).is_none();
             return Some(PendingOpId { id, pool: None });
         }
         let writer = || u64::from_le_bytes(random().expect("there was randomness at the start"));
         let mut writers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let id = writers.begin(time_ms, writer);
+        let id = writers.allocate_op_id(time_ms, writer);
         write.op_id = Bytes::copy_from_slice(&id.to_be_bytes());
         let pool = Some(self.clone());
         Some(PendingOpId { id, pool })
@@ -49,7 +49,7 @@ impl PendingOpId {
     pub(super) fn release_writer_id(self, response: &Response) {
         if let Some(OpIdPool(writers)) = self.pool {
             let mut writers = writers.lock().unwrap_or_else(PoisonError::into_inner);
-            writers.end(self.id, Ok(response));
+            writers.release_op_id(self.id, Ok(response));
         }
     }
 }

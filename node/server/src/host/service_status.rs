@@ -31,7 +31,7 @@ pub(crate) struct ServiceStatus {
 
 impl Host {
     pub(crate) fn service_status(&self) -> ServiceStatus {
-        let inner = self.inner();
+        let inner = self.lock_state();
         let view = inner.node.view();
         let stage = if view.is_ready() {
             ServiceStage::Ready
@@ -44,29 +44,29 @@ impl Host {
         };
         ServiceStatus {
             stage,
-            members: view.ring_size(),
-            reachable: view.ring_size() - view.unreachable_members().len(),
+            members: view.ring_member_count(),
+            reachable: view.ring_member_count() - view.unreachable_members().len(),
         }
     }
 
     /// Returns the number of members among which this node needs a majority, and the names of the unreachable
     /// ones. Only the local site counts if it can operate alone; otherwise all members do.
     pub(crate) fn member_reachability(&self) -> (usize, Vec<String>) {
-        let inner = self.inner();
+        let inner = self.lock_state();
         let view = inner.node.view();
         let needed = view.members_for_majority();
         let unreachable = view
             .unreachable_members()
             .into_iter()
             .filter(|id| needed.contains(id));
-        let mut names: Vec<_> = unreachable.map(|id| view.name_of(id)).collect();
+        let mut names: Vec<_> = unreachable.map(|id| view.node_name(id)).collect();
         names.sort_unstable();
         (needed.len(), names)
     }
 
     /// Returns whether this node can read or write most keys in one of these buckets. `None` if none exists.
     pub(crate) fn has_quorum(&self, buckets: &[String]) -> Option<bool> {
-        let inner = self.inner();
+        let inner = self.lock_state();
         let view = inner.node.view();
         let mut known = buckets.iter().filter_map(|name| view.has_quorum(name));
         Some(known.next()? || known.any(|has_quorum| has_quorum))
@@ -74,12 +74,12 @@ impl Host {
 
     /// Returns the id and the settings of a bucket, if this node knows it.
     pub(crate) fn find_bucket(&self, name: &str) -> Option<Bucket> {
-        self.inner().node.view().find_bucket(name)
+        self.lock_state().node.view().find_bucket(name)
     }
 
     /// Returns the settings of a bucket, if this node knows it.
     pub(crate) fn bucket_info(&self, name: &str) -> Option<Arc<BucketInfo>> {
-        self.inner().node.view().bucket(name)
+        self.lock_state().node.view().bucket(name)
     }
 
     /// True if clients may send their tokens to this member: it is admitted, and the certificate that it last
@@ -90,21 +90,21 @@ impl Host {
         }
         // An unadmitted node has no link.
         let peer = self
-            .link_to(NodeId::of_name(name))
+            .link_to_peer(NodeId::from_name(name))
             .and_then(|link| link.peer_certificate());
         peer.is_some_and(|peer| self.check_user(&peer).is_ok())
     }
 
     /// The name and the address of each other trusted member of this site that serves Redis clients now.
     pub(crate) fn redis_peers(&self) -> Vec<(String, String)> {
-        let mut peers = self.inner().node.view().redis_peers();
+        let mut peers = self.lock_state().node.view().redis_peers();
         peers.retain(|(name, _)| self.is_trusted_member(name));
         peers
     }
 
     /// The trusted members of the ring, each with the HTTP address that it has last sent to this node.
     pub(crate) fn http_addresses(&self) -> Vec<(Member, Option<String>)> {
-        let mut members = self.inner().node.view().http_addresses();
+        let mut members = self.lock_state().node.view().http_addresses();
         members.retain(|(member, _)| self.is_trusted_member(&member.name));
         members
     }

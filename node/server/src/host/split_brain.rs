@@ -16,7 +16,7 @@ use quorate_wire::{ConditionKind, NodeCondition, PeerHello};
 use serde::{Deserialize, Serialize};
 
 use super::Host;
-use crate::net::link::Link;
+use crate::net::peer_link::Link;
 
 /// How long after bootstrap a cluster counts as young. An earlier cluster would connect within seconds.
 const YOUNG_CLUSTER_AGE: Duration = Duration::from_mins(10);
@@ -41,14 +41,14 @@ pub(crate) struct BootstrapInfo {
     /// When this directory bootstrapped the cluster, in Unix milliseconds. `None` if it joined a cluster, or
     /// was created by release 0.3.0.
     pub(crate) at_ms: Option<u64>,
-    /// True if an operator has decided to keep this cluster, so that no [`ClusterClaim`] stops the node.
+    /// True if an operator has decided to keep this cluster, so that no [`EarlierClusterClaim`] stops the node.
     #[serde(rename = "is_kept")]
     pub(crate) keeps_cluster: bool,
 }
 
 /// Another node's statement that this node belongs to an earlier cluster.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct ClusterClaim {
+pub(crate) struct EarlierClusterClaim {
     /// The name, certificate id and socket address of the claiming node.
     pub(crate) witness: String,
     /// The id of this node's data directory, by which the second cluster's other members know it. `None` if
@@ -63,7 +63,7 @@ pub(crate) struct ClusterClaim {
 pub(crate) enum EvictionReason {
     /// Another process of this node is still reachable from a member. Holds that member's explanation.
     DuplicateNode(String),
-    SecondCluster(ClusterClaim),
+    SecondCluster(EarlierClusterClaim),
 }
 
 impl ProcessIdentity {
@@ -77,7 +77,7 @@ impl ProcessIdentity {
         }
     }
 
-    pub(crate) fn eviction(&self) -> Option<EvictionReason> {
+    pub(crate) fn eviction_reason(&self) -> Option<EvictionReason> {
         self.eviction.get().cloned()
     }
 
@@ -89,7 +89,7 @@ impl ProcessIdentity {
         age.is_some_and(|age| Duration::from_millis(age) < YOUNG_CLUSTER_AGE)
     }
 
-    fn last_claim(&self) -> MutexGuard<'_, Option<(Instant, String)>> {
+    fn lock_last_cluster_claim(&self) -> MutexGuard<'_, Option<(Instant, String)>> {
         self.last_claim
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
@@ -98,14 +98,14 @@ impl ProcessIdentity {
 
 impl Host {
     /// Builds the handshake message for a connection to the peer `name`.
-    pub(crate) fn peer_hello(&self, name: &str) -> PeerHello {
-        let config = self.config();
-        let directory = |name: &str| config.directory(NodeId::of_name(name));
+    pub(crate) fn build_peer_hello(&self, name: &str) -> PeerHello {
+        let config = self.cluster_config();
+        let directory = |name: &str| config.member_data_dir_id(NodeId::from_name(name));
         PeerHello {
             process: self.process.id,
             address: self.process.address.clone(),
             expected_directory: directory(&self.name).and_then(|_| directory(name)),
-            process_identity: self.inner().node.view().process_id(),
+            process_identity: self.lock_state().node.view().gossip_process_id(),
         }
     }
 
@@ -118,12 +118,12 @@ impl Host {
         from: SocketAddr,
         hello: &PeerHello,
     ) -> bool {
-        let me = self.inner().node.view().own_directory();
-        let config = self.config();
+        let me = self.lock_state().node.view().own_data_directory_id();
+        let config = self.cluster_config();
         let Principal {
             name, credential, ..
         } = caller;
-        let id = NodeId::of_name(name);
+        let id = NodeId::from_name(name);
         let expected = hello.expected_directory;
         let Some(kind) =
             expected.and_then(|uuid| witness_of_earlier_cluster(&config, me, id, uuid))
@@ -138,7 +138,7 @@ impl Host {
         let witness = format!("node {name:?} (certificate {credential}) at {from}");
         if !self.process.bootstrap_info.keeps_cluster && (is_initial_member || is_young || is_alone)
         {
-            self.evict(EvictionReason::SecondCluster(ClusterClaim {
+            self.evict_this_node(EvictionReason::SecondCluster(EarlierClusterClaim {
                 witness,
                 directory: (!is_alone).then(|| me.uuid.to_string()),
                 // A node certificate alone must not be enough to choose this node's cluster.
@@ -147,14 +147,14 @@ impl Host {
                 ),
             }));
         } else {
-            *self.process.last_claim() = Some((Instant::now(), witness));
+            *self.process.lock_last_cluster_claim() = Some((Instant::now(), witness));
         }
         true
     }
 
-    /// Returns a warning while this node keeps serving despite a [`ClusterClaim`].
+    /// Returns a warning while this node keeps serving despite a [`EarlierClusterClaim`].
     pub(super) fn second_cluster_condition(&self) -> Option<NodeCondition> {
-        let (at, witness) = self.process.last_claim().clone()?;
+        let (at, witness) = self.process.lock_last_cluster_claim().clone()?;
         let message = format!(
             "{witness} claims that {} belongs to an earlier cluster, so two clusters may be \
              accepting writes: stop that node or revoke its certificate, or else back up this \
@@ -168,35 +168,39 @@ impl Host {
     /// Stops the node when the peer of `link` rejects it as a clone. Never returns.
     pub(crate) async fn stop_if_duplicate(&self, link: &Link) {
         loop {
-            let reason = link.until_duplicate_notice().await;
+            let reason = link.wait_for_rejection_as_clone().await;
             // During a partition, some members may have accepted a clone. They must not stop the original.
-            let is_registered = self.inner().node.view().is_authoritative();
+            let is_registered = self.lock_state().node.view().is_data_directory_trusted();
             if is_registered && self.has_inbound_connection() {
                 tracing::error!("{reason}: stop that process, which is a clone of this node");
             } else {
-                self.evict(EvictionReason::DuplicateNode(reason));
+                self.evict_this_node(EvictionReason::DuplicateNode(reason));
             }
         }
     }
 
-    fn evict(&self, eviction: EvictionReason) {
+    fn evict_this_node(&self, eviction: EvictionReason) {
         self.process.eviction.get_or_init(|| eviction);
         self.failed.cancel();
     }
 
     /// False once `peer` has not responded to heartbeats for a few seconds.
     pub(crate) fn is_peer_reachable(&self, peer: NodeId) -> bool {
-        self.inner().node.view().reaches(peer)
+        self.lock_state().node.view().can_reach(peer)
     }
 
     /// True if gossip sees `peer` running, as a process other than the one that has sent `hello`.
-    pub(crate) fn sees_other_process(&self, peer: NodeId, hello: &PeerHello) -> bool {
-        let running = self.inner().node.view().running_process_id(peer);
+    pub(crate) fn peer_runs_as_other_process(&self, peer: NodeId, hello: &PeerHello) -> bool {
+        let running = self.lock_state().node.view().peer_gossip_process_id(peer);
         running.is_some_and(|running| running != hello.process_identity)
     }
 
     /// Notifies the node that a new process of `peer` was admitted.
-    pub(crate) fn on_new_process(&self, peer: NodeId, hello: &PeerHello) {
-        self.drive_node(|inner, now| inner.node.handle_new_process(now, peer, &hello.address));
+    pub(crate) fn on_new_peer_process(&self, peer: NodeId, hello: &PeerHello) {
+        self.drive_node(|inner, now| {
+            inner
+                .node
+                .handle_new_peer_process(now, peer, &hello.address)
+        });
     }
 }

@@ -4,17 +4,17 @@ use quorate_ring::NodeId;
 use quorate_store::DiskReader;
 
 use super::Host;
-use crate::disk::pause_schedule::is_turn_to_reopen;
+use crate::disk::store_pause_schedule::is_turn_to_pause_store;
 
 impl Host {
     /// Allows or forbids store pauses, depending on whose turn it is. Called by the periodic disk check.
     pub(super) fn schedule_store_pauses(&self, store: &DiskReader) {
-        let me = NodeId::of_name(&self.name);
-        let config = self.inner().node.view().config().clone();
-        let is_turn = is_turn_to_reopen(&config.ring, me, self.report_time_ms());
+        let me = NodeId::from_name(&self.name);
+        let config = self.lock_state().node.view().config().clone();
+        let is_turn = is_turn_to_pause_store(&config.ring, me, self.report_time_ms());
         store.set_reopen_allowed(is_turn);
         // During a rebuild, a quorum may need all other replicas, so none of them should pause.
         let mut members = config.ring.members().iter();
-        store.defer_reclaiming(members.any(|member| config.is_suspended(member.id)));
+        store.defer_space_reclaim(members.any(|member| config.is_suspended_for_rebuild(member.id)));
     }
 }

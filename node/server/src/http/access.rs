@@ -8,27 +8,27 @@ use axum::{
     middleware::Next,
     response::{IntoResponse as _, Response},
 };
-use quorate_core::{cluster::access::Right, message::Principal};
+use quorate_core::{cluster::authorization::AccessRight, message::Principal};
 use quorate_wire::{ErrorBody, ErrorCode, Limit};
 use tokio_util::sync::CancellationToken;
 
-use super::{error::HttpError, frontend::HttpFrontend, headers::SITE};
+use super::{error::HttpError, headers::SITE, shared_state::HttpFrontend};
 use crate::{
     access::{ConnectionHandle, user::User},
-    net::address::host_of,
+    net::advertised_address::host_of,
 };
 
 impl HttpFrontend {
     /// Records the request's user on its connection. The result is cancelled if the token becomes invalid.
-    pub(super) fn register_user(
+    pub(super) fn authenticate_connection(
         &self,
         handle: &ConnectionHandle,
         headers: &HeaderMap,
     ) -> Result<CancellationToken, HttpError> {
-        self.register_connection(handle, self.authenticate(headers)?)
+        self.set_connection_user(handle, self.authenticate(headers)?)
     }
 
-    fn register_connection(
+    fn set_connection_user(
         &self,
         handle: &ConnectionHandle,
         user: Arc<User>,
@@ -49,7 +49,7 @@ impl HttpFrontend {
         // A request without a valid token runs too; handlers that need a token reject it themselves.
         let user = self.authenticate(request.headers()).ok();
         let ended = match user
-            .map(|user| self.register_connection(handle, user))
+            .map(|user| self.set_connection_user(handle, user))
             .transpose()
         {
             Ok(ended) => ended.unwrap_or_default(),
@@ -68,7 +68,7 @@ impl HttpFrontend {
     }
 
     /// Rejects a request that is meant for another site, where the client would not see its own writes.
-    pub(super) fn check_site(&self, headers: &HeaderMap) -> Result<(), HttpError> {
+    pub(super) fn check_site_header(&self, headers: &HeaderMap) -> Result<(), HttpError> {
         let own = self.host.site.as_str();
         let Some(requested) = headers
             .get_all(SITE)
@@ -80,7 +80,7 @@ impl HttpFrontend {
         let message = format!("this node is in site {own:?}, not in {requested:?}");
         Err(
             HttpError::new(StatusCode::MISDIRECTED_REQUEST, "wrong_site", &message)
-                .not_applied(Some("Use a node of that site")),
+                .with_not_applied_note(Some("Use a node of that site")),
         )
     }
 
@@ -90,12 +90,12 @@ impl HttpFrontend {
     }
 
     /// Checks a permission early, before the request body is read. The node checks it again.
-    pub(super) fn require_right(
+    pub(super) fn require_permission(
         &self,
         principal: &Principal,
-        right: Right<'_>,
+        right: AccessRight<'_>,
     ) -> Result<(), HttpError> {
-        Ok(self.host.access_table().check(principal, right)?)
+        Ok(self.host.access_table().authorize(principal, right)?)
     }
 
     fn authenticate(&self, headers: &HeaderMap) -> Result<Arc<User>, HttpError> {
@@ -135,7 +135,7 @@ pub(super) fn has_allowed_host(request: &Request, names: &[String]) -> bool {
         return false;
     };
     let authority = request.uri().authority().map(Authority::as_str);
-    let is_ours = |host: &str| is_own_host(host, names) || is_upstream_name(host);
+    let is_ours = |host: &str| is_own_host(host, names) || is_proxy_upstream_name(host);
     host.to_str().is_ok_and(is_ours) && authority.is_none_or(is_ours)
 }
 
@@ -149,7 +149,7 @@ fn is_own_host(host: &str, names: &[String]) -> bool {
 
 /// Whether the host is a single label without a port, as nginx sends for an `upstream`. No public website has
 /// such a name, so it is safe from DNS rebinding.
-fn is_upstream_name(host: &str) -> bool {
+fn is_proxy_upstream_name(host: &str) -> bool {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
     !host.is_empty() && host.bytes().all(is_plain)
 }
@@ -181,7 +181,7 @@ mod tests {
             "[::1",
         ] {
             assert!(
-                !is_own_host(host, &names) && !is_upstream_name(host),
+                !is_own_host(host, &names) && !is_proxy_upstream_name(host),
                 "{host}"
             );
         }

@@ -25,15 +25,16 @@ use serde::{
 use serde_json::Value;
 
 use super::{
-    body::{detect_disconnect, receive},
-    error::{HttpError, http_status, invalid},
-    frontend::{HttpFrontend, HttpState},
-    unused_input, url_params,
-    write_spec::{NodeRequest, Precondition, WriteKind, WriteSpec},
+    error::{HttpError, http_status, invalid_argument},
+    reject_unused_input,
+    request_body::{detect_disconnect, receive},
+    shared_state::{HttpFrontend, HttpState},
+    url_params,
+    write_validation::{NodeRequest, Precondition, WriteKind, WriteSpec},
 };
 use crate::{
-    memory::{pool::ByteLease, response_sizes::response_bytes},
-    net::{buffers::shorten_response, codec::RESPONSE_POOL_PARTS},
+    memory::{pool::ByteLease, response_size_estimates::response_bytes},
+    net::{buffer_pools::shorten_response, codec::RESPONSE_POOL_PARTS},
     view::{
         data::{ReadView, WriteView},
         error::error_json,
@@ -125,7 +126,7 @@ struct BatchOperation {
 }
 
 impl BatchOperation {
-    fn node_request(
+    fn to_node_request(
         &self,
         name: Name,
         timeout_ms: u32,
@@ -159,7 +160,7 @@ impl BatchOperation {
             ("op_id", self.op_id.is_some()),
             ("retry", self.retry),
         ];
-        unused_input::reject_inputs("a get", &of_writes)?;
+        reject_unused_input::reject_inputs("a get", &of_writes)?;
         Ok(GetRequest {
             bucket: self.bucket.clone(),
             key: name.key,
@@ -179,7 +180,7 @@ impl BatchOperation {
         timeout_ms: u32,
     ) -> Result<WriteSpec<'_>, ErrorBody> {
         let of_reads = [("r", self.r.is_some()), ("pr", self.pr.is_some())];
-        unused_input::reject_inputs("a write", &of_reads)?;
+        reject_unused_input::reject_inputs("a write", &of_reads)?;
         Ok(WriteSpec {
             kind,
             bucket: &self.bucket,
@@ -222,14 +223,14 @@ impl BatchOperation {
                 .map_or_else(|| sites.to_string().parse(), str::parse)
         };
         let sites = self.sites.as_ref().map(parse).transpose();
-        sites.map_err(|error: quorate_wire::BadSites| invalid(error.to_string()))
+        sites.map_err(|error: quorate_wire::BadSites| invalid_argument(error.to_string()))
     }
 
     fn parse_key_name(&self) -> Result<Name, ErrorBody> {
         let key = decode_text_or_base64("key", self.key.as_deref(), self.key_base64.as_deref())?;
         let sort =
             decode_text_or_base64("sort", self.sort.as_deref(), self.sort_base64.as_deref())?;
-        let key = key.ok_or_else(|| invalid("an operation needs a key"))?;
+        let key = key.ok_or_else(|| invalid_argument("an operation needs a key"))?;
         Ok(Name::new(key, sort.unwrap_or_default()))
     }
 }
@@ -247,9 +248,14 @@ struct PendingOperation {
 type OperationResult = Result<(quorate_wire::Response, Option<String>), ErrorBody>;
 
 /// Executes a batch.
-pub(super) async fn run(State(web): HttpState, request: Request) -> Result<Response, HttpError> {
+pub(super) async fn handle_batch(
+    State(web): HttpState,
+    request: Request,
+) -> Result<Response, HttpError> {
     let principal = web.principal(request.headers())?;
-    let (head, body) = unused_input::reject_params(request).await?.into_parts();
+    let (head, body) = reject_unused_input::reject_params(request)
+        .await?
+        .into_parts();
     let (body, _lease) = receive(&web, &principal, &head.headers, body).await?;
     let batch: BatchBody = serde_json::from_slice(&body)
         .map_err(|error| HttpError::bad_request(format!("invalid batch: {error}")))?;
@@ -270,7 +276,7 @@ pub(super) async fn run(State(web): HttpState, request: Request) -> Result<Respo
             .buffers
             .responses
             .user_share(&principal.name)
-            .charge(0),
+            .reserve_without_waiting(0),
     };
     // As for a QUIC connection, the estimated responses in flight may use only a part of the response pool.
     let bytes_max = web.host.buffers.responses.max() / RESPONSE_POOL_PARTS;
@@ -453,7 +459,7 @@ fn start_operation(
     let find_bucket = |bucket: &str| web.host.find_bucket(bucket);
     let translated = name
         .clone()
-        .and_then(|name| operation.node_request(name, timeout_ms, find_bucket));
+        .and_then(|name| operation.to_node_request(name, timeout_ms, find_bucket));
     let valid = translated.as_ref().ok();
     let pending_op = PendingOperation {
         bucket: operation.bucket,
@@ -464,8 +470,8 @@ fn start_operation(
         }),
     };
     let response = async move {
-        let mut request = translated?.prepare_request(web, principal).await?;
-        let _permit = web.admit(&mut request, principal).await?;
+        let mut request = translated?.fetch_context_if_needed(web, principal).await?;
+        let _permit = web.acquire_request_permit(&mut request, principal).await?;
         let pending = web.host.submit_request(request, principal);
         let op_id = pending.op_id();
         // A request remains without a response only if the node stops.
@@ -475,7 +481,7 @@ fn start_operation(
         });
         // Account for the response's memory while it waits for the earlier operations.
         let buffers = &web.host.buffers;
-        let response = buffers.charge_response(&principal.name, response, &web.host.metrics);
+        let response = buffers.charge_response_memory(&principal.name, response, &web.host.metrics);
         Ok((response, op_id))
     };
     (pending_op, response)
@@ -487,11 +493,13 @@ fn decode_text_or_base64(
     base64: Option<&str>,
 ) -> Result<Option<Bytes>, ErrorBody> {
     match (text, base64) {
-        (Some(_), Some(_)) => Err(invalid(format!("give {name} or {name}_base64, not both"))),
+        (Some(_), Some(_)) => Err(invalid_argument(format!(
+            "give {name} or {name}_base64, not both"
+        ))),
         (Some(text), None) => Ok(Some(Bytes::copy_from_slice(text.as_bytes()))),
         (None, Some(base64)) => match STANDARD.decode(base64) {
             Ok(bytes) => Ok(Some(bytes.into())),
-            Err(error) => Err(invalid(format!("{name}_base64: {error}"))),
+            Err(error) => Err(invalid_argument(format!("{name}_base64: {error}"))),
         },
         (None, None) => Ok(None),
     }
@@ -506,7 +514,7 @@ mod tests {
     fn parse(json: &str) -> Result<quorate_wire::Request, ErrorCode> {
         let operation: BatchOperation = serde_json::from_str(json).unwrap();
         let key = Bytes::from_static(b"k");
-        let translated = operation.node_request(Name::from_key(key), 7, |_| None);
+        let translated = operation.to_node_request(Name::from_key(key), 7, |_| None);
         translated
             .map(|valid| valid.request)
             .map_err(|error| error.code)

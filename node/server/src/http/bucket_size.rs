@@ -16,11 +16,11 @@ use tokio::time::Instant;
 use super::{
     buckets::{PathParams, path_params},
     error::HttpError,
-    frontend::{HttpFrontend, HttpState},
+    shared_state::{HttpFrontend, HttpState},
 };
 use crate::{
     observe::metrics::Op,
-    view::size::{BucketSample, SizeView},
+    view::bucket_size::{BucketSample, SizeView},
 };
 
 const TIMEOUT_MS: u32 = 5_000;
@@ -29,7 +29,7 @@ const PAGE_ITEMS: u32 = 1_000;
 const LISTED_ITEMS_MAX: usize = 5_000;
 const LISTING_TIME: Duration = Duration::from_secs(2);
 /// Sampling stops after this many reads, or after `READ_BYTES_MAX` bytes.
-const READS_MAX: usize = 100;
+const SAMPLED_READS_MAX: usize = 100;
 const READ_BYTES_MAX: usize = 16 << 20;
 const CONCURRENT_READS: usize = 4;
 
@@ -47,10 +47,10 @@ pub(super) async fn measure(
         bucket: &bucket,
     };
     let (listed, is_complete) = reader.list_first_items().await?;
-    let seed = web.host.config().ring.seed();
+    let seed = web.host.cluster_config().ring.seed();
     let last = listed
         .last()
-        .map(|item| Token::of(seed, &bucket, &item.key));
+        .map(|item| Token::for_key(seed, &bucket, &item.key));
     Ok(Json(SizeView::new(&BucketSample {
         listed: &listed,
         last_token: (!is_complete).then(|| last.unwrap_or(Token::new(0))),
@@ -94,7 +94,7 @@ impl BucketReader<'_> {
 
     /// Returns the sizes of some items, which are spread evenly over `listed`.
     async fn sample_sizes(&self, listed: &[KeyItem]) -> Result<Vec<usize>, HttpError> {
-        let count = listed.len().min(READS_MAX);
+        let count = listed.len().min(SAMPLED_READS_MAX);
         let reads = (0..count).map(|at| self.read_item_size(&listed[at * listed.len() / count]));
         let mut reads = stream::iter(reads).buffered(CONCURRENT_READS);
         let mut sizes = Vec::new();
@@ -124,7 +124,7 @@ impl BucketReader<'_> {
     async fn send_request(&self, request: Request) -> Result<Response, HttpError> {
         let host = &self.web.host;
         let expected = host.buffers.response_sizes.estimate(&request);
-        let submit = |request| host.submit_counted_as(Op::Admin, request, self.principal);
+        let submit = |request| host.submit_with_metric_label(Op::Admin, request, self.principal);
         let response = host
             .buffers
             .read_with_reservation(
@@ -135,7 +135,7 @@ impl BucketReader<'_> {
                 submit,
             )
             .await;
-        let response = response.map_err(|_| HttpError::stopping())?;
+        let response = response.map_err(|_| HttpError::node_stopping())?;
         if let Response::Error(error) = response {
             return Err(error.into());
         }

@@ -8,15 +8,15 @@ use axum::{
     http::{HeaderMap, StatusCode},
     response::{IntoResponse as _, Response},
 };
-use quorate_core::{cluster::access::Right, message::Principal};
+use quorate_core::{cluster::authorization::AccessRight, message::Principal};
 use quorate_wire::{BucketChange, BucketInfo, BucketOptions, BucketRequest, IndexInfo, TermKind};
 use schemars::JsonSchema;
 use serde::{Deserialize, de::DeserializeOwned};
 
 use super::{
-    body::receive,
     error::HttpError,
-    frontend::{HttpFrontend, HttpState},
+    request_body::receive,
+    shared_state::{HttpFrontend, HttpState},
 };
 use crate::view::{self, cluster::BucketView};
 
@@ -35,7 +35,7 @@ pub(super) struct IndexBody {
     kind: TermKind,
 }
 
-pub(super) async fn show(
+pub(super) async fn get_bucket(
     State(web): HttpState,
     name: PathParams<String>,
     headers: HeaderMap,
@@ -53,14 +53,14 @@ pub(super) async fn show(
 }
 
 /// Creates the bucket, or changes the given settings if it exists.
-pub(super) async fn put(
+pub(super) async fn create_or_update_bucket(
     State(web): HttpState,
     name: PathParams<String>,
     request: Request,
 ) -> Result<Response, HttpError> {
     let principal = web.principal(request.headers())?;
     let name = path_params(name)?;
-    web.require_right(&principal, Right::ADMIN)?;
+    web.require_permission(&principal, AccessRight::ADMIN)?;
     let options: BucketOptions = read_json_body(&web, request).await?;
     let create = BucketChange::Create(options.clone()).for_bucket(&name);
     let error = match send_bucket_request(&web, &principal, create).await {
@@ -71,7 +71,7 @@ pub(super) async fn put(
     let show = BucketRequest::Show { name: name.clone() };
     let bucket = match send_bucket_request(&web, &principal, show).await {
         // A no-op needs no majority, so an application can also start on the minority side of a partition.
-        Ok(bucket) if has_settings(&bucket, &options) => bucket,
+        Ok(bucket) if settings_match(&bucket, &options) => bucket,
         Ok(_) if error.is_conflict() => {
             send_bucket_request(
                 &web,
@@ -85,7 +85,7 @@ pub(super) async fn put(
     Ok(bucket_response(StatusCode::OK, bucket))
 }
 
-pub(super) async fn remove(
+pub(super) async fn drop_bucket(
     State(web): HttpState,
     name: PathParams<String>,
     headers: HeaderMap,
@@ -106,7 +106,7 @@ pub(super) async fn put_index(
 ) -> Result<Response, HttpError> {
     let principal = web.principal(request.headers())?;
     let (bucket, name) = path_params(path)?;
-    web.require_right(&principal, Right::ADMIN)?;
+    web.require_permission(&principal, AccessRight::ADMIN)?;
     let IndexBody { pointer, kind } = read_json_body(&web, request).await?;
     let index = IndexInfo {
         name,
@@ -151,7 +151,7 @@ pub(super) async fn remove_index(
     Ok(StatusCode::NO_CONTENT)
 }
 
-fn has_settings(bucket: &BucketInfo, options: &BucketOptions) -> bool {
+fn settings_match(bucket: &BucketInfo, options: &BucketOptions) -> bool {
     let mut current = view::json(BucketView::new(bucket));
     let requested = view::json(options);
     // The view omits these settings when they are disabled.

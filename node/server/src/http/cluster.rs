@@ -17,18 +17,18 @@ use serde_json::{Value, value::RawValue};
 
 use super::{
     error::HttpError,
-    frontend::{HttpFrontend, HttpState},
+    shared_state::{HttpFrontend, HttpState},
     url_params::{KeyPath, parse_query},
 };
 use crate::{
-    access::transport::{PlaintextPolicy, Transport},
-    net::address::is_loopback,
+    access::plaintext_policy::{PlaintextPolicy, TransportSecurity},
+    net::advertised_address::is_loopback,
     view::{
         self,
-        activity::{DEFAULT_SLOW_LIMIT, SlowView, TopView},
         cluster::{BucketsView, StatusView, SyncView},
         data::ExplainView,
         ring::{MovingView, PlanView, RingView, TransfersView, moving_partitions},
+        top_and_slow::{DEFAULT_SLOW_LIMIT, SlowView, TopView},
     },
 };
 
@@ -81,9 +81,9 @@ struct NodeAddress {
 }
 
 /// `/v1/nodes`: where the members of the ring serve HTTP. Asks no other node.
-pub(super) async fn nodes(
+pub(super) async fn get_node_addresses(
     State(web): HttpState,
-    Extension(transport): Extension<Transport>,
+    Extension(transport): Extension<TransportSecurity>,
     headers: HeaderMap,
 ) -> JsonResult {
     web.principal(&headers)?;
@@ -93,8 +93,8 @@ pub(super) async fn nodes(
     // Return loopback addresses only to local callers; a remote caller would connect to itself.
     let is_local_caller = host.is_some_and(is_loopback);
     // Hide remote addresses from a plaintext caller, which would expose its token and be rejected.
-    let may_leave_host =
-        transport == Transport::Tls || web.settings.plaintext == PlaintextPolicy::FromAnywhere;
+    let may_leave_host = transport == TransportSecurity::Tls
+        || web.settings.plaintext == PlaintextPolicy::FromAnywhere;
     let members = web.host.http_addresses().into_iter();
     let nodes = members.filter_map(|(member, advertised)| {
         let http = if member.name == web.host.name {
@@ -135,7 +135,7 @@ pub(super) async fn repair_status(State(web): HttpState, headers: HeaderMap) -> 
 }
 
 /// `/v1/top`: the output of `top --once`.
-pub(super) async fn top(State(web): HttpState, headers: HeaderMap) -> JsonResult {
+pub(super) async fn get_top_activity(State(web): HttpState, headers: HeaderMap) -> JsonResult {
     let request = MaintenanceRequest::Top.with_timeout(TIMEOUT_MS);
     let quorate_wire::Response::Maintenance(MaintenanceReply::Top(report)) =
         authenticate_and_send(&web, &headers, request).await?
@@ -153,8 +153,12 @@ pub(super) struct SlowQuery {
     limit: Option<u32>,
 }
 
-/// `/v1/slow`: the output of `slow`.
-pub(super) async fn slow(State(web): HttpState, uri: Uri, headers: HeaderMap) -> JsonResult {
+/// `/v1/slow`: the output of `get_slow_requests`.
+pub(super) async fn get_slow_requests(
+    State(web): HttpState,
+    uri: Uri,
+    headers: HeaderMap,
+) -> JsonResult {
     let principal = web.principal(&headers)?;
     let limit = parse_query::<SlowQuery>(&uri)?
         .limit
@@ -193,13 +197,13 @@ pub(super) async fn ring(State(web): HttpState, headers: HeaderMap) -> JsonResul
     placements.dedup();
     let counts = placements
         .iter()
-        .flat_map(|placement| ring.site_counts(*placement));
+        .flat_map(|placement| ring.replicas_per_site(*placement));
     let here = counts.filter(|(site, _)| *site == web.host.site);
     let n = here.map(|(_, count)| count).max().unwrap_or(1);
     Ok(Json(view::json(RingBody {
         ring: RingView::new(&ring, reply.state),
         n,
-        moving: moving_partitions(&web.host.config(), &placements),
+        moving: moving_partitions(&web.host.cluster_config(), &placements),
     })))
 }
 
@@ -236,8 +240,8 @@ pub(super) struct ExplainQuery {
     _key: IgnoredAny,
 }
 
-/// `/v1/explain/BUCKET/KEY`: the output of `explain`.
-pub(super) async fn explain(
+/// `/v1/explain/BUCKET/KEY`: the output of `explain_key_replicas`.
+pub(super) async fn explain_key_replicas(
     State(web): HttpState,
     request: Request,
 ) -> Result<Json<Box<RawValue>>, HttpError> {
@@ -267,7 +271,7 @@ pub(super) struct TransfersBody<'a> {
 }
 
 /// `/v1/transfers`: the output of `ring transfers`, and the staged changes.
-pub(super) async fn transfers(State(web): HttpState, headers: HeaderMap) -> JsonResult {
+pub(super) async fn get_ring_transfers(State(web): HttpState, headers: HeaderMap) -> JsonResult {
     let request = RingRequest::Transfers.with_timeout(TIMEOUT_MS);
     let quorate_wire::Response::RingChange(response) =
         authenticate_and_send(&web, &headers, request).await?
@@ -281,7 +285,7 @@ pub(super) async fn transfers(State(web): HttpState, headers: HeaderMap) -> Json
 }
 
 /// `/v1/plan`: the output of `ring plan`.
-pub(super) async fn plan(State(web): HttpState, headers: HeaderMap) -> JsonResult {
+pub(super) async fn get_ring_plan(State(web): HttpState, headers: HeaderMap) -> JsonResult {
     let request = RingRequest::Plan.with_timeout(TIMEOUT_MS);
     let quorate_wire::Response::Plan(plan) = authenticate_and_send(&web, &headers, request).await?
     else {

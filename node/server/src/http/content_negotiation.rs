@@ -19,12 +19,12 @@ pub(super) enum ResponseFormat {
 
 impl ResponseFormat {
     pub(super) fn negotiate(headers: &HeaderMap) -> Self {
-        let json = quality(headers, "application/json");
-        let value =
-            quality(headers, "application/octet-stream").max(quality(headers, "text/plain"));
+        let json = accept_q_value(headers, "application/json");
+        let value = accept_q_value(headers, "application/octet-stream")
+            .max(accept_q_value(headers, "text/plain"));
         if value < json {
             Self::Json
-        } else if json < quality(headers, "multipart/mixed") {
+        } else if json < accept_q_value(headers, "multipart/mixed") {
             Self::Multipart
         } else {
             Self::Value
@@ -33,7 +33,7 @@ impl ResponseFormat {
 }
 
 /// The client's `q` weight for this media type, from 0 to 1. The most specific matching range decides.
-fn quality(headers: &HeaderMap, kind: &str) -> f32 {
+fn accept_q_value(headers: &HeaderMap, kind: &str) -> f32 {
     let (class, _) = kind.split_once('/').unwrap_or((kind, ""));
     let lines = headers.get_all(header::ACCEPT).iter();
     let ranges = lines

@@ -13,15 +13,15 @@ use axum::{
 use quorate_wire::{ErrorBody, ErrorCode, Limit};
 use serde_json::{Value, json};
 
-use crate::{net::buffers::overloaded, view::error::error_json};
+use crate::{net::buffer_pools::overloaded_error, view::error::error_json};
 
 /// Marks the response to a request that failed before reaching the node, so the load metrics still lack it.
 #[derive(Clone, Copy)]
-pub(super) struct NeedsErrorCount;
+pub(super) struct UncountedErrorMarker;
 
 /// Marks a rejection that has not reached the node, and so is not in the audit log yet. Holds its message.
 #[derive(Clone)]
-pub(super) struct NeedsAuditEntry(pub(super) String);
+pub(super) struct UnauditedErrorMarker(pub(super) String);
 
 /// An error as an HTTP response.
 #[derive(Debug)]
@@ -46,7 +46,7 @@ impl HttpError {
     }
 
     /// Appends "nothing was applied" and any advice to the message, as [`ErrorBody`] does.
-    pub(super) fn not_applied(mut self, advice: Option<&str>) -> Self {
+    pub(super) fn with_not_applied_note(mut self, advice: Option<&str>) -> Self {
         let error = &mut self.json["error"];
         let problem = error["message"].as_str().unwrap_or_default();
         // The code is a placeholder: only the formatted texts are copied.
@@ -67,7 +67,7 @@ impl HttpError {
 
     /// Returns the error for a request that exceeds `limit` of the HTTP interface.
     pub(super) fn overloaded(limit: Limit) -> Self {
-        Self::from(overloaded(limit))
+        Self::from(overloaded_error(limit))
     }
 
     /// Converts an error response of the node, which has already been counted and audited.
@@ -79,7 +79,7 @@ impl HttpError {
     }
 
     /// Returns the error for a request that was still pending when the node stopped.
-    pub(super) fn stopping() -> Self {
+    pub(super) fn node_stopping() -> Self {
         let message = "the node stopped before it knew the outcome";
         Self::from(ErrorBody::new(ErrorCode::UnknownOutcome, message))
     }
@@ -128,7 +128,7 @@ impl HttpError {
     }
 
     /// Turns a 400 into 413 if the request's value `is_too_large`.
-    pub(super) fn or_too_large(mut self, is_too_large: impl FnOnce() -> bool) -> Self {
+    pub(super) fn with_413_if_too_large(mut self, is_too_large: impl FnOnce() -> bool) -> Self {
         if self.status == StatusCode::BAD_REQUEST && is_too_large() {
             self.status = StatusCode::PAYLOAD_TOO_LARGE;
         }
@@ -137,7 +137,7 @@ impl HttpError {
 }
 
 /// Returns the error for an invalid input.
-pub(super) fn invalid(why: impl Display) -> ErrorBody {
+pub(super) fn invalid_argument(why: impl Display) -> ErrorBody {
     ErrorBody::new(ErrorCode::InvalidArgument, format!("{why}"))
 }
 
@@ -187,7 +187,7 @@ impl IntoResponse for HttpError {
             let message = self.json["error"]["message"].as_str().unwrap_or_default();
             response
                 .extensions_mut()
-                .insert(NeedsAuditEntry(message.to_owned()));
+                .insert(UnauditedErrorMarker(message.to_owned()));
         }
         response.headers_mut().extend(self.headers);
         // Do not count 404s, because browsers request missing files such as icons on their own.
@@ -195,7 +195,7 @@ impl IntoResponse for HttpError {
             && self.status.is_client_error()
             && self.status != StatusCode::NOT_FOUND
         {
-            response.extensions_mut().insert(NeedsErrorCount);
+            response.extensions_mut().insert(UncountedErrorMarker);
         }
         response
     }

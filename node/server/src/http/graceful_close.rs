@@ -13,7 +13,7 @@ use tokio::{
     time::timeout,
 };
 
-use super::{error::HttpError, frontend::HttpFrontend, headers::SITE};
+use super::{error::HttpError, headers::SITE, shared_state::HttpFrontend};
 use crate::access::ConnectionHandle;
 
 /// How long a closing connection waits for a request that may be on its way.

@@ -11,14 +11,14 @@ pub(super) const EVENT_STREAM: &str = "text/event-stream";
 /// The content type of a JSON merge patch (RFC 7396).
 pub(super) const MERGE_PATCH: &str = "application/merge-patch+json";
 
-pub(super) const CONTEXT: HeaderName = HeaderName::from_static("x-quorate-context");
+pub(super) const CAUSAL_CONTEXT: HeaderName = HeaderName::from_static("x-quorate-context");
 pub(super) const OP_ID: HeaderName = HeaderName::from_static("x-quorate-op-id");
 /// Marks a put's `ttl` as copied from a read. A header, because older nodes reject unknown parameters.
 pub(super) const KEEP_TTL: HeaderName = HeaderName::from_static("x-quorate-keep-ttl");
 /// Marks a write that took several attempts, so that the client library does not reuse its writer id.
-pub(super) const RESENT: HeaderName = HeaderName::from_static("x-quorate-resent");
+pub(super) const WRITE_RESENT: HeaderName = HeaderName::from_static("x-quorate-resent");
 /// The cluster time in Unix milliseconds, which client libraries embed in operation ids.
-pub(super) const TIME: HeaderName = HeaderName::from_static("x-quorate-time");
+pub(super) const CLUSTER_TIME: HeaderName = HeaderName::from_static("x-quorate-time");
 /// In a response, the node's site. In a request, the only site that may serve it.
 pub(super) const SITE: HeaderName = HeaderName::from_static("x-quorate-site");
 const SIBLINGS: HeaderName = HeaderName::from_static("x-quorate-siblings");
@@ -58,7 +58,7 @@ pub(super) fn if_none_match_etag(headers: &HeaderMap) -> Result<Option<&str>, Ht
 /// Sets the causal context in its own header, and also as the `ETag`.
 pub(super) fn set_context(headers: &mut HeaderMap, context: &Context) {
     let text = context.to_text();
-    set(headers, CONTEXT, &text);
+    set(headers, CAUSAL_CONTEXT, &text);
     set(headers, header::ETAG, &format!("\"{text}\""));
 }
 

@@ -6,7 +6,7 @@ use quorate_core::message::Principal;
 use quorate_wire::{Limit, Request, Response, WaitRequest, WatchedRead};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{error::HttpError, frontend::HttpFrontend};
+use super::{error::HttpError, shared_state::HttpFrontend};
 
 /// The backoff of a long poll after a transient rejection.
 const BACKOFF: Duration = Duration::from_millis(100);
@@ -25,15 +25,15 @@ impl HttpFrontend {
     ) -> Result<Response, HttpError> {
         let from = principal()?;
         let _permit = (!wait.is_zero())
-            .then(|| self.acquire_waiter_permit(&from))
+            .then(|| self.acquire_long_poll_permit(&from))
             .transpose()?;
-        let response = Box::pin(self.until_changed(&from, watched, wait, timeout_ms)).await;
+        let response = Box::pin(self.wait_for_change(&from, watched, wait, timeout_ms)).await;
         principal().and(response)
     }
 
     /// Waits for a change, retrying overload rejections until `wait` has elapsed. Thousands of waiters may
     /// wake together and briefly overload the node.
-    async fn until_changed(
+    async fn wait_for_change(
         &self,
         from: &Principal,
         watched: WatchedRead,

@@ -14,20 +14,20 @@ use super::{
     METRICS_CONTENT_TYPE,
     batch::BatchBody,
     buckets::IndexBody,
+    change_feed::{FeedParameters, FeedView},
     cluster::{ExplainQuery, NodesBody, RingBody, SlowQuery, StatusBody, TransfersBody},
-    feed::{FeedParameters, FeedView},
+    cluster_load::view::LoadView,
     headers::MERGE_PATCH,
-    load::view::LoadView,
-    query::{PageView, Parameters},
+    range_query::{PageView, Parameters},
     read::{GetQuery, KeysPage, KeysQuery},
     write::WriteQuery,
 };
 use crate::view::{
-    activity::{SlowView, TopView},
+    bucket_size::SizeView,
     cluster::{BucketView, BucketsView, SyncView},
     data::{ExplainView, ReadView, WriteView},
     ring::PlanView,
-    size::SizeView,
+    top_and_slow::{SlowView, TopView},
 };
 
 const JSON: &str = "application/json";
@@ -35,7 +35,7 @@ const TEXT: &str = "text/plain";
 const EVENT_STREAM: &str = "text/event-stream";
 const KEY_PATH: &str = "/kv/{bucket}/{key}";
 
-pub(super) async fn document() -> impl IntoResponse {
+pub(super) async fn serve_document() -> impl IntoResponse {
     static TEXT: LazyLock<String> = LazyLock::new(|| build_document().to_string());
     ([(header::CONTENT_TYPE, JSON)], TEXT.as_str())
 }
@@ -86,14 +86,14 @@ fn build_document() -> Value {
 fn add_key_operations(api: &mut ApiBuilder) {
     let read = api.response_schemas.subschema_for::<ReadView<'_>>();
     let error = error_schema();
-    api.add("get", KEY_PATH, "get", "Reads a key")
+    api.add_operation("get", KEY_PATH, "get", "Reads a key")
         .query_params::<GetQuery>()
-        .header("If-None-Match", "The `ETag` of an earlier response")
-        .header(
+        .header_param("If-None-Match", "The `ETag` of an earlier response")
+        .header_param(
             "X-Quorate-Context",
             "The response must be at least as recent as this context",
         )
-        .header("X-Quorate-Expect", "`one` to get 412 instead of siblings")
+        .header_param("X-Quorate-Expect", "`one` to get 412 instead of siblings")
         .response(
             200,
             "The value; as JSON if `Accept` prefers that",
@@ -101,7 +101,7 @@ fn add_key_operations(api: &mut ApiBuilder) {
             json!({}),
         )
         .with_context_headers()
-        .json::<ReadView<'_>>(300, "The key has siblings")
+        .json_response::<ReadView<'_>>(300, "The key has siblings")
         .response(300, "The key has siblings", "multipart/mixed", json!({}))
         .with_context_headers()
         .empty_response(304, "Nothing has changed")
@@ -111,7 +111,7 @@ fn add_key_operations(api: &mut ApiBuilder) {
             JSON,
             json!({ "anyOf": [read, error] }),
         )
-        .json::<ReadView<'_>>(412, "The key has siblings, and one value was expected");
+        .json_response::<ReadView<'_>>(412, "The key has siblings, and one value was expected");
     for (method, id, summary, unused) in [
         ("put", "put", "Writes a value", &["blind", "by", "op"][..]),
         ("post", "update", "Applies `op` to a value", &[]),
@@ -124,35 +124,35 @@ fn add_key_operations(api: &mut ApiBuilder) {
         ("delete", "delete", "Deletes a key", &["by", "op", "ttl"]),
     ] {
         let write = api
-            .add(method, KEY_PATH, id, summary)
+            .add_operation(method, KEY_PATH, id, summary)
             .query_params::<WriteQuery>()
             .without_params(unused)
-            .header(
+            .header_param(
                 "X-Quorate-Context",
                 "The causal context from a read; the write replaces the values that were read",
             )
-            .header(
+            .header_param(
                 "If-Match",
                 "A context in quotes: fails with 412 if the key has changed since",
             )
-            .header("If-None-Match", "`*` fails with 412 if the key exists")
-            .header(
+            .header_param("If-None-Match", "`*` fails with 412 if the key exists")
+            .header_param(
                 "X-Quorate-Op-Id",
                 "A version 7 UUID. Retries with the same id are deduplicated",
             )
-            .json::<WriteView<'_>>(200, "The write is on disk")
+            .json_response::<WriteView<'_>>(200, "The write is on disk")
             .with_context_headers()
-            .errors(&[408, 409, 412, 413]);
+            .error_responses(&[408, 409, 412, 413]);
         if method == "patch" {
             let object = json!({ "schema": { "type": "object" } });
             write.json["requestBody"] =
                 json!({ "required": true, "content": { MERGE_PATCH: object } });
-            write.errors(&[415]);
+            write.error_responses(&[415]);
         } else if method != "delete" {
             let bytes = json!({ "schema": { "type": "string", "format": "binary" } });
             write.json["requestBody"] =
                 json!({ "content": { "application/octet-stream": bytes, "*/*": bytes } });
-            write.header(
+            write.header_param(
                 "X-Quorate-Keep-Ttl",
                 "`true` in a put: a later renewal overrides `ttl`",
             );
@@ -163,14 +163,14 @@ fn add_key_operations(api: &mut ApiBuilder) {
         "type": "object", "required": ["status"], "properties": { "status": { "type": "integer" } },
     });
     let results = object_schema("results", &json!({ "type": "array", "items": result }));
-    api.add(
+    api.add_operation(
         "post",
         "/kv/_batch",
         "batch",
         "Runs up to 1,000 independent reads and writes, which share network messages and disk \
          syncs",
     )
-    .body::<BatchBody>()
+    .request_body::<BatchBody>()
     .response(
         200,
         "The results, in the order of the operations",
@@ -180,20 +180,20 @@ fn add_key_operations(api: &mut ApiBuilder) {
 }
 
 fn add_paged_operations(api: &mut ApiBuilder) {
-    api.add("get", "/kv/{bucket}", "keys", "Lists keys")
+    api.add_operation("get", "/kv/{bucket}", "keys", "Lists keys")
         .query_params::<KeysQuery>()
-        .json::<KeysPage<'_>>(200, "A page");
-    api.add(
+        .json_response::<KeysPage<'_>>(200, "A page");
+    api.add_operation(
         "get",
         "/items/{bucket}/{key}",
         "items",
         "Reads a range of a collection",
     )
     .query_params::<Parameters>()
-    .header("If-None-Match", "The `ETag` of an earlier response")
-    .json::<PageView<'_>>(200, "A page")
+    .header_param("If-None-Match", "The `ETag` of an earlier response")
+    .json_response::<PageView<'_>>(200, "A page")
     .empty_response(304, "Nothing has changed");
-    api.add(
+    api.add_operation(
         "get",
         "/index/{bucket}/{index}",
         "find",
@@ -201,127 +201,127 @@ fn add_paged_operations(api: &mut ApiBuilder) {
     )
     .query_params::<Parameters>()
     .without_params(&["wait"])
-    .json::<PageView<'_>>(200, "A page");
-    api.add(
+    .json_response::<PageView<'_>>(200, "A page");
+    api.add_operation(
         "get",
         "/feed/{bucket}",
         "feed",
         "Follows the changes of a bucket",
     )
     .query_params::<FeedParameters>()
-    .json::<FeedView<'_>>(200, "A page")
+    .json_response::<FeedView<'_>>(200, "A page")
     .response(
         200,
         "A page, or a stream if `Accept` asks for one",
         EVENT_STREAM,
         json!({}),
     )
-    .errors(&[410]);
+    .error_responses(&[410]);
 }
 
 fn add_bucket_operations(api: &mut ApiBuilder) {
     const BUCKET: &str = "/v1/buckets/{bucket}";
     const INDEX: &str = "/v1/buckets/{bucket}/indexes/{index}";
-    api.add("get", "/v1/buckets", "buckets", "Lists the buckets")
-        .json::<BucketsView<'_>>(200, "All buckets");
-    api.add("get", BUCKET, "bucket", "Shows a bucket")
-        .json::<BucketView<'_>>(200, "Its settings");
-    api.add(
+    api.add_operation("get", "/v1/buckets", "buckets", "Lists the buckets")
+        .json_response::<BucketsView<'_>>(200, "All buckets");
+    api.add_operation("get", BUCKET, "bucket", "Shows a bucket")
+        .json_response::<BucketView<'_>>(200, "Its settings");
+    api.add_operation(
         "get",
         "/v1/buckets/{bucket}/size",
         "bucket_size",
         "Counts or estimates what a bucket holds",
     )
-    .json::<SizeView>(200, "Its keys, items and bytes");
-    api.add(
+    .json_response::<SizeView>(200, "Its keys, items and bytes");
+    api.add_operation(
         "put",
         BUCKET,
         "put_bucket",
         "Creates a bucket, or changes its settings (role `admin`)",
     )
-    .body::<BucketOptions>()
-    .json::<BucketView<'_>>(200, "The bucket already existed")
-    .json::<BucketView<'_>>(201, "The bucket was created")
-    .errors(&[409]);
-    api.add(
+    .request_body::<BucketOptions>()
+    .json_response::<BucketView<'_>>(200, "The bucket already existed")
+    .json_response::<BucketView<'_>>(201, "The bucket was created")
+    .error_responses(&[409]);
+    api.add_operation(
         "delete",
         BUCKET,
         "drop_bucket",
         "Drops a bucket and all its keys (role `admin`)",
     )
     .empty_response(204, "The bucket was dropped")
-    .errors(&[409]);
-    api.add("put", INDEX, "put_index", "Creates an index (role `admin`)")
-        .body::<IndexBody>()
-        .json::<BucketView<'_>>(200, "An identical index already existed")
-        .json::<BucketView<'_>>(201, "The index build has started")
-        .errors(&[409]);
-    api.add(
+    .error_responses(&[409]);
+    api.add_operation("put", INDEX, "put_index", "Creates an index (role `admin`)")
+        .request_body::<IndexBody>()
+        .json_response::<BucketView<'_>>(200, "An identical index already existed")
+        .json_response::<BucketView<'_>>(201, "The index build has started")
+        .error_responses(&[409]);
+    api.add_operation(
         "delete",
         INDEX,
         "drop_index",
         "Drops an index (role `admin`)",
     )
     .empty_response(204, "The index was dropped")
-    .errors(&[409]);
+    .error_responses(&[409]);
 }
 
 fn add_activity_operations(api: &mut ApiBuilder) {
     let summary = "Shows the busiest keys, buckets and users (role `admin`)";
-    api.add("get", "/v1/top", "top", summary)
-        .json::<TopView<'_>>(200, "As `quorate top --once`");
+    api.add_operation("get", "/v1/top", "top", summary)
+        .json_response::<TopView<'_>>(200, "As `quorate top --once`");
     let summary = "Lists slow and failed requests (role `admin`)";
-    api.add("get", "/v1/slow", "slow", summary)
+    api.add_operation("get", "/v1/slow", "slow", summary)
         .query_params::<SlowQuery>()
-        .json::<SlowView<'_>>(200, "As `quorate slow`");
+        .json_response::<SlowView<'_>>(200, "As `quorate slow`");
 }
 
 fn add_cluster_operations(api: &mut ApiBuilder) {
-    api.add("get", "/v1/status", "status", "Shows the nodes")
-        .json::<StatusBody<'_>>(200, "The same data as `quorate cluster status`");
-    api.add(
+    api.add_operation("get", "/v1/status", "status", "Shows the nodes")
+        .json_response::<StatusBody<'_>>(200, "The same data as `quorate cluster status`");
+    api.add_operation(
         "get",
         "/v1/nodes",
         "nodes",
         "Lists the HTTP addresses of the nodes",
     )
-    .json::<NodesBody>(200, "The members of the ring, in all sites");
-    api.add("get", "/v1/load", "load", "Shows the load of the cluster")
-        .json::<LoadView>(200, "The last five minutes");
-    api.add("get", "/v1/ring", "ring", "Shows the ring")
-        .json::<RingBody<'_>>(200, "The same data as `quorate ring show`");
-    api.add("get", "/v1/plan", "plan", "Shows the staged ring change")
-        .json::<PlanView<'_>>(200, "The same data as `quorate ring plan`")
-        .errors(&[409]);
-    api.add(
+    .json_response::<NodesBody>(200, "The members of the ring, in all sites");
+    api.add_operation("get", "/v1/load", "load", "Shows the load of the cluster")
+        .json_response::<LoadView>(200, "The last five minutes");
+    api.add_operation("get", "/v1/ring", "ring", "Shows the ring")
+        .json_response::<RingBody<'_>>(200, "The same data as `quorate ring show`");
+    api.add_operation("get", "/v1/plan", "plan", "Shows the staged ring change")
+        .json_response::<PlanView<'_>>(200, "The same data as `quorate ring plan`")
+        .error_responses(&[409]);
+    api.add_operation(
         "get",
         "/v1/transfers",
         "transfers",
         "Shows the change in progress",
     )
-    .json::<TransfersBody<'_>>(200, "The same data as `quorate ring transfers`");
-    api.add(
+    .json_response::<TransfersBody<'_>>(200, "The same data as `quorate ring transfers`");
+    api.add_operation(
         "get",
         "/v1/repair",
         "repair",
         "Shows hinted handoff and anti-entropy status",
     )
-    .json::<SyncView<'_>>(200, "Whether all replicas are equal at this moment");
-    api.add(
+    .json_response::<SyncView<'_>>(200, "Whether all replicas are equal at this moment");
+    api.add_operation(
         "get",
         "/v1/explain/{bucket}/{key}",
         "explain",
         "Shows what each replica of a key holds",
     )
     .query_params::<ExplainQuery>()
-    .json::<ExplainView<'_>>(200, "As `quorate explain`");
+    .json_response::<ExplainView<'_>>(200, "As `quorate explain`");
     let events = object_schema(
         "events",
         &json!({ "type": "array", "items": { "type": "object" } }),
     );
-    api.add("get", "/v1/events", "events", "Lists the latest events")
+    api.add_operation("get", "/v1/events", "events", "Lists the latest events")
         .response(200, "The events, oldest first", JSON, events);
-    api.add("get", "/events", "event_stream", "Streams the events")
+    api.add_operation("get", "/events", "event_stream", "Streams the events")
         .response(200, "Server-sent events", EVENT_STREAM, json!({}));
     for (path, id, summary, kind) in [
         ("/health/live", "live", "The process is running", TEXT),
@@ -345,10 +345,12 @@ fn add_cluster_operations(api: &mut ApiBuilder) {
         ),
         ("/openapi.json", "openapi", "This document", JSON),
     ] {
-        let open = api.add("get", path, id, summary);
+        let open = api.add_operation("get", path, id, summary);
         open.json["security"] = json!([]);
         open.json["responses"] = json!({});
-        let open = open.response(200, summary, kind, json!({})).errors(&[400]);
+        let open = open
+            .response(200, summary, kind, json!({}))
+            .error_responses(&[400]);
         if matches!(id, "ready" | "quorum") {
             open.response(503, "It does not", TEXT, json!({}));
         }
@@ -370,7 +372,13 @@ struct OperationBuilder<'a> {
 }
 
 impl ApiBuilder {
-    fn add(&mut self, method: &str, path: &str, id: &str, summary: &str) -> OperationBuilder<'_> {
+    fn add_operation(
+        &mut self,
+        method: &str,
+        path: &str,
+        id: &str,
+        summary: &str,
+    ) -> OperationBuilder<'_> {
         let names = path
             .split('/')
             .filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'));
@@ -385,7 +393,7 @@ impl ApiBuilder {
             response_schemas: &mut self.response_schemas,
             last_status: 0,
         };
-        operation.errors(&[400, 401, 403, 404, 421, 503])
+        operation.error_responses(&[400, 401, 403, 404, 421, 503])
     }
 }
 
@@ -430,7 +438,7 @@ impl OperationBuilder<'_> {
         self
     }
 
-    fn header(mut self, name: &str, description: &str) -> Self {
+    fn header_param(mut self, name: &str, description: &str) -> Self {
         let schema = json!({ "type": "string" });
         self.add_parameter(
             json!({ "name": name, "in": "header", "description": description, "schema": schema }),
@@ -438,10 +446,10 @@ impl OperationBuilder<'_> {
         self
     }
 
-    fn body<T: JsonSchema>(self) -> Self {
+    fn request_body<T: JsonSchema>(self) -> Self {
         self.json["requestBody"] =
             json!({ "content": { JSON: { "schema": inline_schema::<T>() } } });
-        self.errors(&[408, 413])
+        self.error_responses(&[408, 413])
     }
 
     fn empty_response(mut self, status: u16, description: &str) -> Self {
@@ -455,7 +463,7 @@ impl OperationBuilder<'_> {
         self.empty_response(status, description)
     }
 
-    fn json<T: JsonSchema>(self, status: u16, description: &str) -> Self {
+    fn json_response<T: JsonSchema>(self, status: u16, description: &str) -> Self {
         let schema = self.response_schemas.subschema_for::<T>();
         self.response(status, description, JSON, schema.into())
     }
@@ -474,7 +482,7 @@ impl OperationBuilder<'_> {
         self
     }
 
-    fn errors(self, statuses: &[u16]) -> Self {
+    fn error_responses(self, statuses: &[u16]) -> Self {
         statuses.iter().fold(self, |operation, &status| {
             let description = match status {
                 400 => "The request is invalid",

@@ -22,11 +22,11 @@ use serde_json::Value;
 use super::{
     content_negotiation::ResponseFormat,
     error::HttpError,
-    frontend::HttpFrontend,
     headers::{
-        CONTEXT, OP_ID, if_none_match_etag, set, set_context, set_sibling_count, set_version,
+        CAUSAL_CONTEXT, OP_ID, if_none_match_etag, set, set_context, set_sibling_count, set_version,
     },
-    proxy,
+    reverse_proxy,
+    shared_state::HttpFrontend,
     url_params::{
         KeyPath, param_bytes_or_empty, parse_query, parse_sites, parse_timeout_ms, parse_wait,
     },
@@ -34,7 +34,7 @@ use super::{
 use crate::view::{
     self,
     data::{NameView, ReadView},
-    text::{hex, rfc3339},
+    text_formats::{hex, rfc3339},
 };
 
 const EXPECT_HEADER: HeaderName = HeaderName::from_static("x-quorate-expect");
@@ -80,9 +80,9 @@ pub(super) async fn get(
     let query: GetQuery = parse_query(request.uri())?;
     let key = target.key_name()?;
     let headers = request.headers();
-    let get = build_get_request(&target, &query, session_contexts(headers)?)?;
+    let get = build_get_request(&target, &query, parse_context_headers(headers)?)?;
     let unless = if_none_match_etag(headers).and_then(|tag| tag.map(parse_context).transpose());
-    let wait_max = proxy::wait_max(&request);
+    let wait_max = reverse_proxy::long_poll_time_limit(&request);
     let reply = match (unless, &query.wait[..]) {
         // Ignore an unparsable entity tag, which may come from a cache. A full response is always valid.
         (Ok(None) | Err(_), "") => {
@@ -134,9 +134,9 @@ pub(super) async fn get(
 }
 
 /// Returns the causal contexts in the request's headers. The read must be at least as new as each.
-fn session_contexts(headers: &HeaderMap) -> Result<Vec<Bytes>, HttpError> {
+fn parse_context_headers(headers: &HeaderMap) -> Result<Vec<Bytes>, HttpError> {
     let parse = |text: &HeaderValue| parse_context(text.to_str().unwrap_or("?"));
-    headers.get_all(CONTEXT).iter().map(parse).collect()
+    headers.get_all(CAUSAL_CONTEXT).iter().map(parse).collect()
 }
 
 fn parse_context(text: &str) -> Result<Bytes, HttpError> {
@@ -147,7 +147,7 @@ fn parse_context(text: &str) -> Result<Bytes, HttpError> {
 fn build_get_request(
     target: &KeyPath,
     query: &GetQuery,
-    seen: Vec<Bytes>,
+    session_contexts: Vec<Bytes>,
 ) -> Result<GetRequest, HttpError> {
     let name = target.key_name()?;
     Ok(GetRequest {
@@ -157,7 +157,7 @@ fn build_get_request(
         r: query.r,
         pr: query.pr,
         sites: parse_sites(query.sites.as_deref())?,
-        session_contexts: seen,
+        session_contexts,
         timeout_ms: parse_timeout_ms(query.timeout.as_deref())?,
         background: false,
         all_conflicts: false,
@@ -210,7 +210,9 @@ fn multipart_response(web: &HttpFrontend, to: &Principal, versions: &[Version]) 
     (
         StatusCode::MULTIPLE_CHOICES,
         [(header::CONTENT_TYPE, kind)],
-        web.host.buffers.charge_bytes(&to.name, body.into()),
+        web.host
+            .buffers
+            .charge_to_response_pool(&to.name, body.into()),
     )
         .into_response()
 }
@@ -272,7 +274,7 @@ fn keys_page_json(bucket: &str, reply: &KeysReply) -> Value {
     let items = reply
         .items
         .iter()
-        .map(|item| NameView::of(&item.key, &item.sort));
+        .map(|item| NameView::from_key_and_sort(&item.key, &item.sort));
     let cursor = reply.cursor.clone().map(Cursor::from_bytes);
     view::json(KeysPage {
         bucket,

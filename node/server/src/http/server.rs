@@ -30,14 +30,14 @@ use tokio_rustls::{TlsAcceptor, server::TlsStream};
 use tokio_util::either::Either;
 
 use super::{
-    frontend::HttpFrontend,
     graceful_close::{IN_FLIGHT_GRACE, close},
+    shared_state::HttpFrontend,
     write_timeout::WriteTimeout,
 };
 use crate::{
-    access::{ConnectionHandle, Port, transport::Transport},
-    config::files::PublicTls,
-    memory::pool::Permits,
+    access::{ConnectionHandle, Port, plaintext_policy::TransportSecurity},
+    config::files::FrontendTls,
+    memory::pool::FairSemaphore,
     net::listener::{HANDSHAKE_TIMEOUT, TLS_HANDSHAKE_BYTE, accept},
     observe::audit,
 };
@@ -58,14 +58,14 @@ const CLOSING_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 /// connections would delay heartbeats and responses from peers until they time out.
 const REQUEST_BURST_MAX: usize = 128;
 /// How long a stopping node may keep accepting connections from the listener's backlog.
-const BACKLOG_TIMEOUT: Duration = Duration::from_secs(1);
+const BACKLOG_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The state shared by all connection tasks.
 struct HttpServer {
     web: Arc<HttpFrontend>,
     router: TowerToHyperService<Router>,
-    tls: watch::Receiver<PublicTls>,
-    start_permits: Permits,
+    tls: watch::Receiver<FrontendTls>,
+    start_permits: FairSemaphore,
 }
 
 /// Accepts connections until the node stops.
@@ -73,30 +73,30 @@ pub(super) async fn serve(
     web: Arc<HttpFrontend>,
     router: Router,
     listener: TcpListener,
-    tls: watch::Receiver<PublicTls>,
+    tls: watch::Receiver<FrontendTls>,
 ) {
     let server = Arc::new(HttpServer {
         web: web.clone(),
         router: TowerToHyperService::new(router),
         tls,
-        start_permits: Permits::new(REQUEST_BURST_MAX),
+        start_permits: FairSemaphore::new(REQUEST_BURST_MAX),
     });
     let next = || accept(&listener, &web.host.connections, Port::Http);
     while let Some((stream, address)) = web.stop.run_until_cancelled(next()).await {
-        server.clone().spawn(stream, address);
+        server.clone().spawn_connection(stream, address);
     }
     // The clients in the backlog have sent their requests. Closing the listener would reset them.
     let backlog = async {
         while let Ok((stream, address)) = timeout(Duration::from_millis(1), next()).await {
-            server.clone().spawn(stream, address);
+            server.clone().spawn_connection(stream, address);
         }
     };
-    let _ = timeout(BACKLOG_TIMEOUT, backlog).await;
+    let _ = timeout(BACKLOG_DRAIN_TIMEOUT, backlog).await;
 }
 
 /// Copies a request's head out of the connection's read buffer. Otherwise the connection would need a second
 /// buffer of 8 KiB, for as long as the request waits.
-fn copy_request_head(request: &mut Request<Incoming>) {
+fn detach_head_from_read_buffer(request: &mut Request<Incoming>) {
     if let Ok(copy) = Uri::try_from(request.uri().to_string()) {
         *request.uri_mut() = copy;
     }
@@ -110,7 +110,7 @@ fn copy_request_head(request: &mut Request<Incoming>) {
 }
 
 impl HttpServer {
-    fn spawn(self: Arc<Self>, stream: TcpStream, address: SocketAddr) {
+    fn spawn_connection(self: Arc<Self>, stream: TcpStream, address: SocketAddr) {
         let handle = self.web.host.connections.admit(Port::Http, address);
         self.web
             .tasks
@@ -134,7 +134,7 @@ impl HttpServer {
                 Box::pin(self.serve_connection(plain, transport, handle)).await;
             }
             Ok(Either::Right(tls)) => {
-                Box::pin(self.serve_connection(tls, Transport::Tls, handle)).await;
+                Box::pin(self.serve_connection(tls, TransportSecurity::Tls, handle)).await;
             }
             Err(error) => tracing::debug!(%error, "http connection rejected"),
         }
@@ -201,7 +201,7 @@ impl HttpServer {
     async fn serve_connection<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         stream: S,
-        transport: Transport,
+        transport: TransportSecurity,
         handle: &Arc<ConnectionHandle>,
     ) {
         let mut stream = WriteTimeout::new(stream, WRITE_TIMEOUT, handle.clone());
@@ -213,12 +213,12 @@ impl HttpServer {
     async fn serve_requests<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         stream: &mut S,
-        transport: Transport,
+        transport: TransportSecurity,
         handle: &Arc<ConnectionHandle>,
     ) -> Option<Limit> {
         let service = service_fn(|mut request: Request<Incoming>| {
             let busy = handle.mark_busy();
-            copy_request_head(&mut request);
+            detach_head_from_read_buffer(&mut request);
             request.extensions_mut().insert(handle.clone());
             request.extensions_mut().insert(transport);
             Box::pin(async move {

@@ -12,7 +12,7 @@ use quorate_wire::{Name, Sites};
 use serde::de::DeserializeOwned;
 
 use super::error::HttpError;
-use crate::view::text::{parse_duration, parse_timeout};
+use crate::view::text_formats::{parse_duration, parse_timeout};
 
 const BAD_ESCAPE_MESSAGE: &str = "invalid percent-encoding: % must be followed by two hex digits";
 /// The timeout of a request that does not set one.
@@ -43,10 +43,10 @@ impl KeyPath {
         let key = match (key, param_bytes(uri, "key")?) {
             (Some(_), Some(_)) => {
                 let message = "give the key in the path or as `key`, not both";
-                return Err(HttpError::bad_request(message).not_applied(None));
+                return Err(HttpError::bad_request(message).with_not_applied_note(None));
             }
             (None, Some(key)) if key.is_empty() => {
-                return Err(HttpError::bad_request("`key` is empty").not_applied(None));
+                return Err(HttpError::bad_request("`key` is empty").with_not_applied_note(None));
             }
             (in_path, in_query) => in_path.map(Bytes::from).or(in_query),
         };
@@ -90,7 +90,7 @@ pub(super) fn parse_query<T: DeserializeOwned>(uri: &Uri) -> Result<T, HttpError
     let query = axum::extract::Query::<T>::try_from_uri(uri);
     match query {
         Ok(query) => Ok(query.0),
-        Err(error) => Err(HttpError::bad_request(error.body_text()).not_applied(None)),
+        Err(error) => Err(HttpError::bad_request(error.body_text()).with_not_applied_note(None)),
     }
 }
 

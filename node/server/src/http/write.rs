@@ -15,19 +15,19 @@ use schemars::JsonSchema;
 use serde::{Deserialize, de::IgnoredAny};
 
 use super::{
-    body::{detect_disconnect, receive},
     error::HttpError,
-    frontend::{HttpFrontend, response_to_result},
     headers::{
-        ACCEPT_PATCH, CONTEXT, KEEP_TTL, MERGE_PATCH, OP_ID, RESENT, parse_etag, set, set_context,
-        set_sibling_count, set_version,
+        ACCEPT_PATCH, CAUSAL_CONTEXT, KEEP_TTL, MERGE_PATCH, OP_ID, WRITE_RESENT, parse_etag, set,
+        set_context, set_sibling_count, set_version,
     },
-    unused_input,
+    reject_unused_input,
+    request_body::{detect_disconnect, receive},
+    shared_state::{HttpFrontend, response_to_result},
     url_params::{KeyPath, parse_query, parse_sites, parse_timeout_ms},
-    write_spec::{Operand, Precondition, WriteKind, WriteSpec},
+    write_validation::{Precondition, WriteKind, WritePayloadKind, WriteSpec},
 };
 use crate::{
-    memory::pool::SMALL_LEASE_BYTES, net::buffers::reserve_with_timeout, view::data::WriteView,
+    memory::pool::SMALL_LEASE_BYTES, net::buffer_pools::reserve_with_timeout, view::data::WriteView,
 };
 
 #[derive(Deserialize, JsonSchema)]
@@ -79,9 +79,9 @@ pub(super) async fn handle_write(
     if request.method() == Method::PATCH {
         require_merge_patch(request.headers())?;
     }
-    let operand = kind.shape().operand;
-    if operand == Operand::Tombstone {
-        request = unused_input::reject_any_body(request).await?;
+    let operand = kind.properties().operand;
+    if operand == WritePayloadKind::Tombstone {
+        request = reject_unused_input::reject_any_body(request).await?;
     }
     let (head, body) = request.into_parts();
     let headers = &head.headers;
@@ -114,13 +114,13 @@ pub(super) async fn handle_write(
         timeout_ms: parse_timeout_ms(query.timeout.as_deref())?,
     };
     // HTTP clients add a content type to any body, so other kinds of write ignore it rather than fail.
-    if operand == Operand::TypedValue {
+    if operand == WritePayloadKind::TypedValue {
         spec.content_type =
             header_text(headers, &header::CONTENT_TYPE)?.filter(|text| !text.is_empty());
     }
     // The lease keeps the body's memory reserved until the node has responded.
     let (body, _lease) = receive(web, principal, headers, body).await?;
-    spec.value = (operand.is_value() || !body.is_empty()).then_some(body);
+    spec.value = (operand.is_client_supplied() || !body.is_empty()).then_some(body);
     execute_write(web, principal, spec).await
 }
 
@@ -129,11 +129,11 @@ fn resolve_write_kind(method: &Method, op: Option<WriteKind>) -> Result<WriteKin
     match (method, op) {
         (&Method::POST, Some(kind)) => Ok(kind),
         (&Method::DELETE, _) => {
-            unused_input::reject_inputs("a delete", &[("op", op.is_some())])?;
+            reject_unused_input::reject_inputs("a delete", &[("op", op.is_some())])?;
             Ok(WriteKind::Delete)
         }
         (&Method::PATCH, _) => {
-            unused_input::reject_inputs("a patch", &[("op", op.is_some())])?;
+            reject_unused_input::reject_inputs("a patch", &[("op", op.is_some())])?;
             Ok(WriteKind::Patch)
         }
         (_, Some(_)) => Err(HttpError::bad_request(
@@ -157,7 +157,7 @@ fn require_merge_patch(headers: &HeaderMap) -> Result<(), HttpError> {
         &message,
     );
     Err(rejection
-        .not_applied(None)
+        .with_not_applied_note(None)
         .with_header(ACCEPT_PATCH, MERGE_PATCH))
 }
 
@@ -184,7 +184,7 @@ fn parse_precondition(
         Some(_) => return Err(HttpError::bad_request("If-None-Match on a write must be *")),
     };
     Ok(Precondition {
-        context: header_text(headers, &CONTEXT)?,
+        context: header_text(headers, &CAUSAL_CONTEXT)?,
         if_match: if_match.transpose()?,
         if_absent,
         if_version,
@@ -206,8 +206,8 @@ async fn execute_write(
             .value_bytes_max(bucket)
             .is_some_and(|max| max < size)
     };
-    let mut request = write.prepare_request(web, principal).await?;
-    let _permit = web.admit(&mut request, principal).await?;
+    let mut request = write.fetch_context_if_needed(web, principal).await?;
+    let _permit = web.acquire_request_permit(&mut request, principal).await?;
     let (buffers, metrics) = (&web.host.buffers, &web.host.metrics);
     // This only paces writes with large responses. If the wait fails, the response is shortened instead.
     let _expected = match buffers.response_sizes.estimate(&request) {
@@ -218,10 +218,10 @@ async fn execute_write(
     let pending = web.host.submit_request(request, principal);
     let op_id = pending.op_id().unwrap_or_default();
     let result = response_to_result(web.await_response(pending).await)
-        .map(|result| buffers.charge_response(&principal.name, result, metrics));
+        .map(|result| buffers.charge_response_memory(&principal.name, result, metrics));
     let to_http_error = |rejection: HttpError| {
         let rejection = rejection
-            .or_too_large(is_too_large)
+            .with_413_if_too_large(is_too_large)
             .with_header(OP_ID, &op_id);
         if conditional {
             rejection.conflict_to_412()
@@ -242,7 +242,7 @@ async fn execute_write(
     }
     set(headers, OP_ID, &op_id);
     if reply.resent {
-        set(headers, RESENT, "true");
+        set(headers, WRITE_RESENT, "true");
     }
     Ok(response)
 }

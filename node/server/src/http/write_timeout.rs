@@ -49,7 +49,7 @@ impl<S> WriteTimeout<S> {
             return poll;
         }
         if self.stalled.is_none() {
-            let ended = Box::pin(self.handle.access_ended().cancelled_owned());
+            let ended = Box::pin(self.handle.access_ended_signal().cancelled_owned());
             self.stalled = Some((self.handle.mark_busy(), ended));
             self.timer.as_mut().reset(Instant::now() + self.max_wait);
         }
@@ -116,7 +116,7 @@ mod tests {
         let mut near = WriteTimeout::new(
             near,
             Duration::from_millis(1),
-            Connections::with_file_limit(1_024).admit_local(Port::Http),
+            Connections::with_file_limit(1_024).admit_from_loopback(Port::Http),
         );
         let error = near.write_all(b"too much for it").await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);

@@ -8,7 +8,7 @@ use std::{fs, path::Path};
 use quorate_core::model::limits::Limits;
 use quorate_store::{DiskOptions, EngineKind};
 
-use crate::view::text::format_size;
+use crate::view::text_formats::format_size;
 
 const KIB: usize = 1 << 10;
 const MIB: usize = 1 << 20;
@@ -19,7 +19,7 @@ const TOTAL_MIN: usize = 512 * MIB;
 /// and the blocks that compactions and scans read.
 const FIXED_OVERHEAD_BYTES: usize = 96 * MIB;
 /// The memtables in memory: one is filled, one is written to disk, and compactions keep older ones.
-const MEMTABLES: usize = 4;
+const MEMTABLE_COUNT: usize = 4;
 
 /// The memory that a node may use, and the share of each of its parts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,84 +66,84 @@ impl MemoryBudget {
     }
 
     /// Returns the total budget divided by `parts`, capped at `max`.
-    fn fraction(self, parts: usize, max: usize) -> usize {
+    fn capped_fraction(self, parts: usize, max: usize) -> usize {
         (self.total / parts).min(max)
     }
 
     /// The memory limit for clients' writes, from their arrival to their response.
-    pub(crate) fn request_bytes(self) -> usize {
-        self.fraction(32, 128 * MIB)
+    pub(crate) fn request_pool_bytes(self) -> usize {
+        self.capped_fraction(32, 128 * MIB)
     }
 
     /// The memory limit for responses, from the start of their request until the client has them.
-    pub(crate) fn response_bytes(self) -> usize {
-        self.fraction(16, 256 * MIB)
+    pub(crate) fn response_pool_bytes(self) -> usize {
+        self.capped_fraction(16, 256 * MIB)
     }
 
     /// The memory limit for messages that wait to be sent, for all peers together.
     pub(crate) fn peer_queue_bytes(self) -> usize {
-        self.fraction(8, 256 * MIB)
+        self.capped_fraction(8, 256 * MIB)
     }
 
     /// The limit on record bytes held by the reader threads. Comes out of the reserve.
-    pub(crate) fn read_bytes(self) -> usize {
-        self.fraction(32, 512 * MIB)
+    pub(crate) fn disk_read_pool_bytes(self) -> usize {
+        self.capped_fraction(32, 512 * MIB)
     }
 
-    pub(crate) fn quic_connections(self) -> usize {
-        self.fraction(256 * KIB, 8_192)
+    pub(crate) fn quic_connections_max(self) -> usize {
+        self.capped_fraction(256 * KIB, 8_192)
     }
 
     /// The HTTP connection limit. This many could exceed the reserve, so `memory_monitor.rs` stops admitting
     /// them earlier if the rest of the budget is in use.
-    pub(crate) fn http_connections(self) -> usize {
-        self.fraction(48 * KIB, 65_536)
+    pub(crate) fn http_connections_max(self) -> usize {
+        self.capped_fraction(48 * KIB, 65_536)
     }
 
-    pub(crate) fn redis_connections(self) -> usize {
-        self.fraction(128 * KIB, 10_000)
+    pub(crate) fn redis_connections_max(self) -> usize {
+        self.capped_fraction(128 * KIB, 10_000)
     }
 
     /// The memory limit for Redis subscriptions. Like both pub/sub limits below, it comes out of the reserve.
     pub(crate) fn subscription_bytes(self) -> usize {
-        self.fraction(64, 64 * MIB)
+        self.capped_fraction(64, 64 * MIB)
     }
 
     /// The memory limit for published messages that Redis subscribers have not read.
     pub(crate) fn pubsub_backlog_bytes(self) -> usize {
-        self.fraction(32, 128 * MIB)
+        self.capped_fraction(32, 128 * MIB)
     }
 
     /// The memory limit for pub/sub messages queued for peers. The same limit applies separately to messages
     /// received from peers.
     pub(crate) fn pubsub_relay_bytes(self) -> usize {
-        self.fraction(64, 64 * MIB)
+        self.capped_fraction(64, 64 * MIB)
     }
 
     /// The memory limit for Redis pipelines whose clients do not read their replies yet. They are part of the
     /// reserve.
-    pub(crate) fn pipeline_bytes(self) -> usize {
-        self.fraction(8, 1_024 * MIB)
+    pub(crate) fn redis_pipeline_bytes(self) -> usize {
+        self.capped_fraction(8, 1_024 * MIB)
     }
 
     /// The QUIC receive window of a client in bytes, given the number of open `connections`.
-    pub(crate) fn client_window(self, connections: usize) -> usize {
+    pub(crate) fn client_receive_window(self, connections: usize) -> usize {
         // Round down to a power of two, so that the window rarely changes with the number of clients.
         let fraction = self.total / 64 / connections.max(1);
         1 << fraction.clamp(32 * KIB, 16 * MIB).ilog2()
     }
 
     /// The QUIC receive window of a peer in bytes, given the number of connected `peers`.
-    pub(crate) fn peer_window(self, peers: usize) -> usize {
+    pub(crate) fn peer_receive_window(self, peers: usize) -> usize {
         (self.total / 32 / peers.max(1)).clamp(MIB, 16 * MIB)
     }
 
     fn store_queue_bytes(self) -> usize {
-        self.fraction(8, 256 * MIB)
+        self.capped_fraction(8, 256 * MIB)
     }
 
     fn memtable_bytes(self) -> usize {
-        self.fraction(32, 64 * MIB)
+        self.capped_fraction(32, 64 * MIB)
     }
 
     /// The combined size of the block cache and the record cache.
@@ -152,8 +152,9 @@ impl MemoryBudget {
         let reserve = FIXED_OVERHEAD_BYTES + self.total / 4;
         // The peer queues are not added, because they and the store's queue fill at different times: a
         // coordinator waits for whichever is slower.
-        let queues = self.request_bytes() + self.response_bytes() + self.store_queue_bytes();
-        self.total - reserve - queues - MEMTABLES * self.memtable_bytes()
+        let queues =
+            self.request_pool_bytes() + self.response_pool_bytes() + self.store_queue_bytes();
+        self.total - reserve - queues - MEMTABLE_COUNT * self.memtable_bytes()
     }
 
     /// The store's part of the caches. The core's cache of records gets the rest.
@@ -170,17 +171,17 @@ impl MemoryBudget {
     pub(crate) fn core_limits(self) -> Limits {
         let defaults = Limits::default();
         Limits {
-            requests_max: self.fraction(64 * KIB, defaults.requests_max),
+            requests_max: self.capped_fraction(64 * KIB, defaults.requests_max),
             // A backstop in case the server's size estimates are wrong. Its last quarter is reserved for
             // writes, whose bytes the request pool already counts.
-            request_bytes_max: (2 * self.request_bytes() + self.response_bytes()) / 3 * 4,
-            replica_keys_max: self.fraction(32 * KIB, defaults.replica_keys_max),
+            request_bytes_max: (2 * self.request_pool_bytes() + self.response_pool_bytes()) / 3 * 4,
+            replica_keys_max: self.capped_fraction(32 * KIB, defaults.replica_keys_max),
             store_bytes_max: self.store_queue_bytes(),
-            transfer_page_bytes: self.fraction(KIB, defaults.transfer_page_bytes),
+            transfer_page_bytes: self.capped_fraction(KIB, defaults.transfer_page_bytes),
             cache_bytes_max: self.cache_bytes() - self.block_cache_bytes(),
-            waiters_max: self.fraction(32 * KIB, 131_072),
+            waiters_max: self.capped_fraction(32 * KIB, 131_072),
             // A replica has watchers for the long polls of all nodes.
-            watchers_max: self.fraction(4 * KIB, 1 << 20),
+            watchers_max: self.capped_fraction(4 * KIB, 1 << 20),
             hints_max: self.total / (4 * KIB),
             ..defaults
         }
@@ -195,7 +196,7 @@ impl MemoryBudget {
             open_files_max: match self.engine {
                 EngineKind::Fjall => defaults.open_files_max,
                 // Each open file takes a few KiB of the reserve.
-                EngineKind::RocksDb => self.fraction(256 * KIB, 65_536),
+                EngineKind::RocksDb => self.capped_fraction(256 * KIB, 65_536),
             },
             memtable_bytes_max: self.memtable_bytes() as u64,
             ..defaults

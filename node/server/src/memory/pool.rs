@@ -28,7 +28,7 @@ const SUB_POOL_FLOOR_BYTES: usize = 512 << 10;
 
 /// How many tasks of one user may acquire a permit per scheduler round, in a pool with many permits.
 /// Otherwise a long queue would advance by one task per round, however many permits are free.
-const PERMIT_WAKEUPS: usize = 64;
+const PERMIT_WAKEUPS_PER_ROUND: usize = 64;
 
 /// A byte budget that is shared by many buffers.
 #[derive(Debug)]
@@ -37,7 +37,7 @@ pub(crate) struct BytePool {
     used: AtomicUsize,
     /// The bytes that users hold beyond half of this pool. Racing updates may make it negative for a moment.
     over_share_bytes: AtomicIsize,
-    parent: Parent,
+    parent: ParentPool,
     /// The shares that are in use, by the name of their user.
     shares: Mutex<FxHashMap<Box<str>, Weak<Self>>>,
     /// Held by the first `wakeups_max` waiting tasks. The semaphore is fair, so tasks are served in order.
@@ -48,7 +48,7 @@ pub(crate) struct BytePool {
 
 /// The enclosing pool, which also counts the bytes of this one.
 #[derive(Debug)]
-enum Parent {
+enum ParentPool {
     None,
     UserShareOf(Arc<BytePool>),
     SubPoolOf(Arc<BytePool>),
@@ -56,22 +56,22 @@ enum Parent {
 
 /// A semaphore of which each user gets a fair share.
 #[derive(Debug)]
-pub(crate) struct Permits(Arc<BytePool>);
+pub(crate) struct FairSemaphore(Arc<BytePool>);
 
-/// A permit from [`Permits`], released on drop.
+/// A permit from [`FairSemaphore`], released on drop.
 #[derive(Debug)]
 pub(crate) struct Permit {
     _lease: ByteLease,
 }
 
-impl Permits {
+impl FairSemaphore {
     pub(crate) fn new(count: usize) -> Self {
-        let wakeups_max = if count > PERMIT_WAKEUPS {
-            PERMIT_WAKEUPS
+        let wakeups_max = if count > PERMIT_WAKEUPS_PER_ROUND {
+            PERMIT_WAKEUPS_PER_ROUND
         } else {
             1
         };
-        Self(BytePool::with_parent(count, Parent::None, wakeups_max))
+        Self(BytePool::with_parent(count, ParentPool::None, wakeups_max))
     }
 
     /// Creates a semaphore of two thirds of `limit`, so that overdrawn fair shares stay within `limit`.
@@ -90,11 +90,11 @@ impl Permits {
     pub(crate) fn try_acquire(&self, user: &str) -> Option<Permit> {
         let share = self.0.user_share(user);
         (!share.is_full()).then(|| Permit {
-            _lease: share.charge(1),
+            _lease: share.reserve_without_waiting(1),
         })
     }
 
-    pub(crate) fn held_by(&self, user: &str) -> usize {
+    pub(crate) fn permits_held_by(&self, user: &str) -> usize {
         self.0.user_share(user).used()
     }
 }
@@ -108,14 +108,14 @@ pub(crate) struct ByteLease {
 
 impl BytePool {
     pub(crate) fn new(max: usize) -> Arc<Self> {
-        Self::with_parent(max, Parent::None, 1)
+        Self::with_parent(max, ParentPool::None, 1)
     }
 
     /// Returns a sub-pool for one connection or purpose, which may use `1 / divisor` of this pool.
     pub(crate) fn sub_pool(self: &Arc<Self>, divisor: usize) -> Arc<Self> {
         Self::with_parent(
             self.max / divisor,
-            Parent::SubPoolOf(self.clone()),
+            ParentPool::SubPoolOf(self.clone()),
             self.wakeups_max,
         )
     }
@@ -128,9 +128,9 @@ impl BytePool {
             return share;
         }
         let parent = match &self.parent {
-            Parent::None => Parent::UserShareOf(self.clone()),
-            Parent::SubPoolOf(whole) => Parent::SubPoolOf(whole.user_share(user)),
-            Parent::UserShareOf(whole) => return whole.user_share(user),
+            ParentPool::None => ParentPool::UserShareOf(self.clone()),
+            ParentPool::SubPoolOf(whole) => ParentPool::SubPoolOf(whole.user_share(user)),
+            ParentPool::UserShareOf(whole) => return whole.user_share(user),
         };
         if shares.len() == shares.capacity() {
             shares.retain(|_, share| share.strong_count() > 0);
@@ -143,7 +143,7 @@ impl BytePool {
         share
     }
 
-    fn with_parent(max: usize, parent: Parent, wakeups_max: usize) -> Arc<Self> {
+    fn with_parent(max: usize, parent: ParentPool, wakeups_max: usize) -> Arc<Self> {
         Arc::new(Self {
             max,
             used: AtomicUsize::new(0),
@@ -165,10 +165,10 @@ impl BytePool {
     }
 
     /// The bytes that count against `max`: the total, less other users' usage beyond half of the pool.
-    fn counted_bytes(&self) -> usize {
+    fn bytes_against_limit(&self) -> usize {
         let (pool, own) = match &self.parent {
-            Parent::UserShareOf(whole) => (&**whole, self.bytes_above_half(self.used())),
-            Parent::None | Parent::SubPoolOf(_) => (self, 0),
+            ParentPool::UserShareOf(whole) => (&**whole, self.bytes_above_half(self.used())),
+            ParentPool::None | ParentPool::SubPoolOf(_) => (self, 0),
         };
         let by_others = pool.over_share_bytes.load(Ordering::Relaxed) - own;
         pool.used().saturating_sub(by_others.max(0).cast_unsigned())
@@ -181,30 +181,30 @@ impl BytePool {
     /// Returns the parent if this is a sub-pool.
     fn parent_of_sub_pool(&self) -> Option<&Self> {
         match &self.parent {
-            Parent::SubPoolOf(whole) => Some(whole),
-            Parent::None | Parent::UserShareOf(_) => None,
+            ParentPool::SubPoolOf(whole) => Some(whole),
+            ParentPool::None | ParentPool::UserShareOf(_) => None,
         }
     }
 
     /// Returns the parent if this is a user's share, and otherwise `self`.
     fn shared_pool(&self) -> &Self {
         match &self.parent {
-            Parent::UserShareOf(whole) => whole,
-            Parent::None | Parent::SubPoolOf(_) => self,
+            ParentPool::UserShareOf(whole) => whole,
+            ParentPool::None | ParentPool::SubPoolOf(_) => self,
         }
     }
 
     pub(crate) fn is_full(&self) -> bool {
-        self.max <= self.counted_bytes()
+        self.max <= self.bytes_against_limit()
             || (SUB_POOL_FLOOR_BYTES < self.used()
                 && self.parent_of_sub_pool().is_some_and(Self::is_full))
     }
 
-    /// True if [`charge`](Self::charge) has overdrawn the node's pool to twice its size, or to three times
+    /// True if [`reserve_without_waiting`](Self::reserve_without_waiting) has overdrawn the node's pool to twice its size, or to three times
     /// its size including other users' usage beyond their fair share.
-    pub(crate) fn is_exhausted(&self) -> bool {
+    pub(crate) fn is_far_over_limit(&self) -> bool {
         let pool = self.parent_of_sub_pool().unwrap_or(self);
-        2 * pool.max <= pool.counted_bytes() || 3 * pool.max <= pool.shared_pool().used()
+        2 * pool.max <= pool.bytes_against_limit() || 3 * pool.max <= pool.shared_pool().used()
     }
 
     /// True if a task waits for bytes.
@@ -214,22 +214,22 @@ impl BytePool {
 
     /// Waits until the pool is not full, and takes `bytes`. Cancel-safe.
     pub(crate) async fn reserve(self: &Arc<Self>, bytes: usize) -> ByteLease {
-        let _own = self.await_turn().await;
+        let _own = self.wait_for_capacity().await;
         let _whole = match self.parent_of_sub_pool() {
             Some(whole) if SMALL_LEASE_BYTES < self.used() + bytes => {
-                Some(whole.await_turn().await)
+                Some(whole.wait_for_capacity().await)
             }
             Some(_) | None => None,
         };
-        self.charge(bytes)
+        self.reserve_without_waiting(bytes)
     }
 
-    async fn await_turn(&self) -> impl Send + Sized {
+    async fn wait_for_capacity(&self) -> impl Send + Sized {
         let turn = self.wait_queue.acquire().await;
         loop {
             // Register before the check, so that no release is missed.
             let freed = self.shared_pool().freed.notified();
-            if self.counted_bytes() < self.max {
+            if self.bytes_against_limit() < self.max {
                 return turn;
             }
             freed.await;
@@ -237,7 +237,7 @@ impl BytePool {
     }
 
     /// Takes `bytes` without waiting, for memory that is in use already.
-    pub(crate) fn charge(self: &Arc<Self>, bytes: usize) -> ByteLease {
+    pub(crate) fn reserve_without_waiting(self: &Arc<Self>, bytes: usize) -> ByteLease {
         let pool = self.clone();
         let mut lease = ByteLease { pool, bytes: 0 };
         lease.grow(bytes);
@@ -258,9 +258,9 @@ impl BytePool {
             .used
             .fetch_add(change.cast_unsigned(), Ordering::SeqCst);
         match &self.parent {
-            Parent::None => {}
-            Parent::SubPoolOf(whole) => whole.adjust_used(change),
-            Parent::UserShareOf(whole) => {
+            ParentPool::None => {}
+            ParentPool::SubPoolOf(whole) => whole.adjust_used(change),
+            ParentPool::UserShareOf(whole) => {
                 let borrowed = self.bytes_above_half(before.wrapping_add_signed(change))
                     - self.bytes_above_half(before);
                 if borrowed != 0 {
@@ -301,7 +301,7 @@ impl ByteLease {
     /// Like [`grow_to_cover`](Self::grow_to_cover), but returns false instead of reserving the remainder.
     pub(crate) fn try_grow_to_cover(&mut self, arrived: usize) -> bool {
         let more = arrived.saturating_sub(self.bytes);
-        let has_capacity = more == 0 || self.pool.counted_bytes() + more < self.pool.max / 2;
+        let has_capacity = more == 0 || self.pool.bytes_against_limit() + more < self.pool.max / 2;
         if has_capacity {
             self.grow(more);
         }
@@ -310,8 +310,8 @@ impl ByteLease {
 
     /// Takes further bytes, unless other leases fill the pool. As in `reserve`, a small lease always passes.
     pub(crate) fn try_grow(&mut self, bytes: usize) -> bool {
-        let is_small = self.bytes + bytes <= SMALL_LEASE_BYTES && !self.pool.is_exhausted();
-        let has_capacity = |pool: &BytePool| pool.counted_bytes() < pool.max + self.bytes;
+        let is_small = self.bytes + bytes <= SMALL_LEASE_BYTES && !self.pool.is_far_over_limit();
+        let has_capacity = |pool: &BytePool| pool.bytes_against_limit() < pool.max + self.bytes;
         let may_grow = is_small || self.pool.self_and_parent().all(has_capacity);
         if may_grow {
             self.grow(bytes);
@@ -379,7 +379,7 @@ mod tests {
 
     #[test]
     fn full_pool_still_grants_half_to_second_user() {
-        let permits = Permits::with_hard_limit(12);
+        let permits = FairSemaphore::with_hard_limit(12);
         let take_all = |user| std::iter::from_fn(|| permits.try_acquire(user)).collect::<Vec<_>>();
         let mut first = take_all("first");
         let second = take_all("second");
@@ -399,7 +399,7 @@ mod tests {
     fn lease_grows_incrementally_until_pool_is_half_full() {
         use futures_util::FutureExt as _;
         let pool = BytePool::new(100);
-        let mut lease = pool.user_share("user").charge(0);
+        let mut lease = pool.user_share("user").reserve_without_waiting(0);
         for (arrived, used) in [(10, 10), (40, 40), (60, 90), (90, 90)] {
             lease.grow_to_cover(arrived, 90).now_or_never().unwrap();
             assert_eq!(pool.used(), used);
@@ -409,7 +409,7 @@ mod tests {
     #[test]
     fn sub_pool_lets_only_one_lease_exceed_its_limit() {
         let part = BytePool::new(16 * SMALL_LEASE_BYTES).sub_pool(4);
-        let [mut large, mut small] = [0; 2].map(|bytes| part.charge(bytes));
+        let [mut large, mut small] = [0; 2].map(|bytes| part.reserve_without_waiting(bytes));
         assert!((0..8).all(|_| large.try_grow(SMALL_LEASE_BYTES)));
         assert!(small.try_grow(SMALL_LEASE_BYTES) && !small.try_grow(1) && !part.has_waiters());
         let mut waiting = pin!(part.reserve(1));
@@ -420,10 +420,10 @@ mod tests {
     fn sub_pool_is_capped_but_grants_small_leases_if_parent_is_full() {
         let whole = BytePool::new(8 * SMALL_LEASE_BYTES);
         let [one, two, three] = [(); 3].map(|()| whole.sub_pool(2));
-        let _one = one.charge(4 * SMALL_LEASE_BYTES);
+        let _one = one.reserve_without_waiting(4 * SMALL_LEASE_BYTES);
         assert!(one.is_full() && poll_lease(pin!(one.reserve(1))).is_none());
         let _two = poll_lease(pin!(two.reserve(4 * SMALL_LEASE_BYTES))).unwrap();
-        assert!(whole.is_full() && !three.is_full() && !three.is_exhausted());
+        assert!(whole.is_full() && !three.is_full() && !three.is_far_over_limit());
         assert!(poll_lease(pin!(three.reserve(SMALL_LEASE_BYTES))).is_some());
         assert!(poll_lease(pin!(three.reserve(SMALL_LEASE_BYTES + 1))).is_none());
     }

@@ -6,7 +6,7 @@ use quorate_core::message::{Message, batch};
 use quorate_wire::{ErrorBody, ErrorCode, Frame, Request, Response, Version, frame::kind};
 
 use super::{
-    buffers::Buffers,
+    buffer_pools::BufferPools,
     send_queue::{PushError, SendQueue},
 };
 use crate::{memory::pool::ByteLease, observe::metrics::Metrics};
@@ -15,7 +15,7 @@ use crate::{memory::pool::ByteLease, observe::metrics::Metrics};
 pub(crate) const RESPONSE_POOL_PARTS: usize = 4;
 /// How many of those parts one client may fill if its responses are larger than estimated. A client that
 /// stops reading thus cannot starve the others.
-const CLIENT_PARTS_MAX: usize = RESPONSE_POOL_PARTS - 1;
+const POOL_PARTS_PER_CLIENT_MAX: usize = RESPONSE_POOL_PARTS - 1;
 
 /// Requests of one client that start together. Each holds a reference until its response is queued.
 pub(crate) struct ClientBatch {
@@ -29,7 +29,7 @@ impl ClientBatch {
     ///
     /// A client of protocol 1 cannot tell that something was omitted. It would lose its session's context, or
     /// back up a document without all conflicts, so it gets a complete response or an error.
-    pub(crate) fn fit_response(&self, response: &mut Response, metrics: &Metrics) {
+    pub(crate) fn fit_response_to_memory(&self, response: &mut Response, metrics: &Metrics) {
         if self.send_queue.protocol == 1 {
             if matches!(response, Response::Written(_)) {
                 return;
@@ -37,7 +37,7 @@ impl ClientBatch {
             reject_omitted_conflicts(response);
         }
         let count = |limit| metrics.count_limit_reached(limit);
-        Buffers::fit_response(
+        BufferPools::shorten_if_over_budget(
             &self.send_queue.pool,
             response,
             self.response_bytes_max(),
@@ -46,13 +46,13 @@ impl ClientBatch {
     }
 
     /// Returns the size limit for the connection's next response. It is unlimited while the connection is
-    /// within its sub-pool; beyond that, the total is capped at `CLIENT_PARTS_MAX` times the sub-pool.
+    /// within its sub-pool; beyond that, the total is capped at `POOL_PARTS_PER_CLIENT_MAX` times the sub-pool.
     pub(crate) fn response_bytes_max(&self) -> usize {
         let pool = &self.send_queue.pool;
         let reserved = self.leases.as_ref().map_or(0, |[own, _]| own.bytes());
         match pool.used().saturating_sub(reserved) {
             used if used < pool.max() => usize::MAX,
-            used => (CLIENT_PARTS_MAX * pool.max()).saturating_sub(used),
+            used => (POOL_PARTS_PER_CLIENT_MAX * pool.max()).saturating_sub(used),
         }
     }
 }
@@ -70,7 +70,7 @@ fn reject_omitted_conflicts(response: &mut Response) {
 }
 
 /// For each request that is cancelled in this batch of frames: the position of its cancel frame.
-pub(crate) fn cancel_positions(frames: &[Frame]) -> BTreeMap<u64, usize> {
+pub(crate) fn cancel_frame_positions(frames: &[Frame]) -> BTreeMap<u64, usize> {
     let cancels = (0_usize..)
         .zip(frames)
         .filter(|(_, frame)| frame.kind == kind::CANCEL);
@@ -79,7 +79,7 @@ pub(crate) fn cancel_positions(frames: &[Frame]) -> BTreeMap<u64, usize> {
 
 /// Removes the requests that a later frame cancels. They are not started, and get no response.
 pub(crate) fn remove_cancelled(frames: &mut Vec<Frame>) {
-    let cancelled = cancel_positions(frames);
+    let cancelled = cancel_frame_positions(frames);
     let mut at = 0;
     frames.retain(|frame| {
         at += 1;

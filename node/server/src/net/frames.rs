@@ -16,9 +16,9 @@ pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// A stream that makes no progress for this long, while it occupies memory, loses its connection.
 pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// The time limit for receiving a large request, which occupies memory meanwhile.
-pub(crate) const ARRIVAL_TIMEOUT: Duration = Duration::from_mins(1);
+pub(crate) const LARGE_FRAME_TIMEOUT: Duration = Duration::from_mins(1);
 /// The maximum number of chunks per read from a stream. Each is about one packet.
-const CHUNKS_MAX: usize = 64;
+const CHUNKS_PER_READ_MAX: usize = 64;
 
 /// Converts a connection's close code to QUIC's integer type.
 pub(crate) fn quic_close_code(code: u32) -> VarInt {
@@ -80,18 +80,18 @@ impl FrameStream {
         Self {
             stream,
             reader: FrameReader::for_requests(),
-            chunks: vec![Bytes::new(); CHUNKS_MAX],
+            chunks: vec![Bytes::new(); CHUNKS_PER_READ_MAX],
         }
     }
 
     /// Accepts the larger frames of messages between nodes, which may carry all versions of a key.
     pub(crate) const fn allow_peer_frame_size(&mut self) {
-        self.reader.allow_responses();
+        self.reader.raise_limit_for_responses();
     }
 
     /// Accepts restore requests as large as messages between nodes.
     pub(crate) const fn allow_restore_frame_size(&mut self) {
-        self.reader.allow_restores();
+        self.reader.raise_limit_for_restores();
     }
 
     /// Waits for data and appends every complete frame. Returns false at the end of the stream.
@@ -125,7 +125,7 @@ impl FrameStream {
 
     /// Waits for more of the frame whose header has arrived, and returns how many bytes came. Once the frame
     /// is complete, appends it, and every complete frame behind it.
-    pub(crate) async fn receive_more(
+    pub(crate) async fn continue_partial_frame(
         &mut self,
         frames: &mut Vec<Frame>,
     ) -> Result<usize, ReceiveError> {
@@ -156,7 +156,7 @@ impl FrameStream {
             Some(count) => {
                 let bytes = self.chunks[..count].iter().map(Bytes::len).sum();
                 for chunk in &mut self.chunks[..count] {
-                    self.reader.feed(std::mem::take(chunk));
+                    self.reader.push_bytes(std::mem::take(chunk));
                 }
                 Ok(Some(bytes))
             }
@@ -172,7 +172,7 @@ impl FrameStream {
             }
             let read = self.stream.read_chunks(&mut self.chunks[..1]).await;
             match read.map_err(ReceiveError::from)? {
-                Some(_) => self.reader.feed(std::mem::take(&mut self.chunks[0])),
+                Some(_) => self.reader.push_bytes(std::mem::take(&mut self.chunks[0])),
                 None => return Err(HandshakeError::NoHello),
             }
         }

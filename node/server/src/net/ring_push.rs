@@ -60,7 +60,7 @@ mod tests {
         let clients = ConnectedClients::default();
         let send_queue = || {
             let send_queue = Arc::new(SendQueue::new(BytePool::new(1 << 20)));
-            send_queue.open();
+            send_queue.start_accepting_frames();
             send_queue
         };
         let stays = send_queue();

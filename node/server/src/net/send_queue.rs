@@ -85,7 +85,7 @@ impl SendQueue {
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, SendQueueState> {
+    fn lock_state(&self) -> MutexGuard<'_, SendQueueState> {
         self.state.lock().expect("a panic ends the process")
     }
 
@@ -93,11 +93,11 @@ impl SendQueue {
     /// immediately until the queue is half empty, so that a stall delays senders only once.
     pub(crate) async fn wait_for_capacity(&self, max_wait: impl FnOnce() -> Duration) -> bool {
         let pool = &self.pool;
-        if self.state().is_stalled {
+        if self.lock_state().is_stalled {
             if pool.is_full() || pool.used() > pool.max() / 2 {
                 return false;
             }
-            self.state().is_stalled = false;
+            self.lock_state().is_stalled = false;
         }
         if !pool.is_full() {
             return true;
@@ -109,7 +109,7 @@ impl SendQueue {
         }
         // Recheck after a timeout, which may have been caused only by the full queues of other peers.
         let has_capacity = timeout(max_wait, pool.reserve(0)).await.is_ok() || !pool.is_full();
-        self.state().is_stalled = !has_capacity;
+        self.lock_state().is_stalled = !has_capacity;
         has_capacity
     }
 
@@ -127,7 +127,7 @@ impl SendQueue {
     /// Like [`try_push`](Self::try_push), for one large frame. Skips it if an identical frame is in flight:
     /// protocols retransmit before a large message arrives, and the copies would fill the queue.
     pub(crate) fn try_push_large(&self, frame: Bytes) -> Result<(), PushError> {
-        let mut state = self.state();
+        let mut state = self.lock_state();
         if !state.is_open {
             return Err(PushError::Closed);
         }
@@ -139,7 +139,7 @@ impl SendQueue {
         if self.pool.is_full() {
             return Err(PushError::Full);
         }
-        let lease = self.pool.charge(frame.len());
+        let lease = self.pool.reserve_without_waiting(frame.len());
         let frame = Arc::new(frame);
         state.large_frames.push(Arc::downgrade(&frame));
         if !state.buffer.is_empty() {
@@ -159,7 +159,7 @@ impl SendQueue {
         &self,
         encode: impl FnOnce(&mut BytesMut) -> Result<(), EncodeError>,
     ) -> Result<(), PushError> {
-        let mut state = self.state();
+        let mut state = self.lock_state();
         if !state.is_open {
             return Err(PushError::Closed);
         }
@@ -181,7 +181,7 @@ impl SendQueue {
 
     /// Writes the buffered frames to `stream` until a write fails. Only one writer may run at a time.
     pub(crate) async fn write_to(&self, stream: &mut SendStream) -> SendQueueError {
-        self.open();
+        self.start_accepting_frames();
         loop {
             let Some(chunk) = self.pop_chunk() else {
                 self.not_empty.notified().await;
@@ -196,24 +196,24 @@ impl SendQueue {
 
     /// Discards the buffered frames, and rejects further frames until there is a stream again.
     pub(crate) fn close(&self) {
-        *self.state() = SendQueueState::default();
+        *self.lock_state() = SendQueueState::default();
     }
 
     /// Makes the buffer accept frames, even before the writer task has started.
-    pub(crate) fn open(&self) {
-        self.state().is_open = true;
+    pub(crate) fn start_accepting_frames(&self) {
+        self.lock_state().is_open = true;
     }
 
     /// Removes the oldest chunk.
     pub(crate) fn pop_chunk(&self) -> Option<Bytes> {
-        let mut state = self.state();
+        let mut state = self.lock_state();
         let oldest = state.full_chunks.pop_front();
         oldest.or_else(|| (!state.buffer.is_empty()).then(|| self.freeze_buffer(&mut state.buffer)))
     }
 
     /// Turns the buffer into a chunk. An idle send queue then holds no memory.
     fn freeze_buffer(&self, buffer: &mut BytesMut) -> Bytes {
-        let lease = self.pool.charge(buffer.capacity());
+        let lease = self.pool.reserve_without_waiting(buffer.capacity());
         lease.attach_to_bytes(mem::take(buffer).freeze())
     }
 }
@@ -246,7 +246,7 @@ mod tests {
             push_bytes(&send_queue, b"ab"),
             Err(PushError::Closed)
         ));
-        send_queue.open();
+        send_queue.start_accepting_frames();
         push_bytes(&send_queue, b"ab").unwrap();
         push_bytes(&send_queue, b"cd").unwrap();
         assert_eq!(send_queue.pop_chunk().unwrap(), &b"abcd"[..]);
@@ -267,7 +267,7 @@ mod tests {
     #[test]
     fn duplicate_large_frame_is_skipped_while_in_flight() {
         let send_queue = SendQueue::new(BytePool::new(CHUNK_BYTES));
-        send_queue.open();
+        send_queue.start_accepting_frames();
         let offer = |frame| {
             send_queue
                 .try_push_large(Bytes::from_static(frame))
@@ -287,7 +287,7 @@ mod tests {
     async fn stalled_queue_fails_fast_until_half_empty() {
         let queue = SendQueue::new(BytePool::new(100));
         let no_wait = || panic!("the sender waits");
-        let [first, second] = [40, 60].map(|bytes| queue.pool.charge(bytes));
+        let [first, second] = [40, 60].map(|bytes| queue.pool.reserve_without_waiting(bytes));
         assert!(!queue.wait_for_capacity(|| Duration::from_millis(1)).await);
         assert!(!queue.wait_for_capacity(no_wait).await);
         drop(first);
@@ -295,7 +295,7 @@ mod tests {
         drop(second);
         assert!(queue.wait_for_capacity(no_wait).await);
 
-        let burst = queue.pool.charge(100);
+        let burst = queue.pool.reserve_without_waiting(100);
         let drain = || {
             drop(burst);
             Duration::from_mins(1)
@@ -306,7 +306,7 @@ mod tests {
     #[test]
     fn closed_queue_drops_frames() {
         let send_queue = SendQueue::new(BytePool::new(CHUNK_BYTES));
-        send_queue.open();
+        send_queue.start_accepting_frames();
         push_bytes(&send_queue, &vec![0; CHUNK_BYTES]).unwrap();
         send_queue.close();
         assert_eq!((send_queue.pop_chunk(), send_queue.pool.used()), (None, 0));

@@ -12,7 +12,7 @@ use std::{
 };
 
 use quorate_core::{
-    cluster::access::{AccessTable, Right},
+    cluster::authorization::{AccessRight, AccessTable},
     message::{Principal, Role},
 };
 use quorate_wire::{
@@ -22,12 +22,12 @@ use quorate_wire::{
 pub(crate) const LOG_TARGET: &str = "audit";
 const TEXT_BYTES_MAX: usize = 1_024;
 /// How many rejections of one user are logged in a period.
-const REJECTIONS_MAX: u32 = 100;
+const LOGGED_REJECTIONS_MAX: u32 = 100;
 const REJECTIONS_PERIOD: Duration = Duration::from_mins(1);
 /// The maximum number of per-user quotas. Further users share the quota of unauthenticated clients.
-const USERS_MAX: usize = 1_024;
+const TRACKED_USERS_MAX: usize = 1_024;
 /// The time between two reports of one user's suppressed rejections.
-const REPORT_EVERY: Duration = Duration::from_secs(5);
+const SUPPRESSED_REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The log quotas by user name; `None` stands for all unauthenticated clients.
 static LOG_QUOTAS: Mutex<BTreeMap<Option<String>, RejectionLogQuota>> = Mutex::new(BTreeMap::new());
@@ -56,7 +56,7 @@ pub(crate) fn with_remote_address<F: Future>(
 }
 
 /// Runs `work` for the connection of another task, whose [`remote_address`] is `address`.
-pub(crate) fn on_behalf_of(address: Option<SocketAddr>, work: impl FnOnce()) {
+pub(crate) fn with_remote_address_sync(address: Option<SocketAddr>, work: impl FnOnce()) {
     match address {
         Some(address) => ADDRESS.sync_scope(address, work),
         None => work(),
@@ -77,7 +77,7 @@ fn truncate(text: &str) -> &str {
     clippy::wildcard_enum_match_arm,
     reason = "all other actions use their Debug output"
 )]
-fn describe(request: &Request) -> String {
+fn describe_request(request: &Request) -> String {
     match request {
         Request::Bucket(request) => match &request.action {
             BucketRequest::Change { name, change } => format!("bucket {name}: {change:?}"),
@@ -104,7 +104,7 @@ fn describe(request: &Request) -> String {
             }
             action => format!("{action:?}"),
         },
-        Request::WriteBatch(page) if page.has_restores() => "restore".to_owned(),
+        Request::WriteBatch(batch) if batch.has_restores() => "restore".to_owned(),
         Request::Put(_) | Request::WriteBatch(_) => "put".to_owned(),
         Request::Delete(_) => "delete".to_owned(),
         Request::Restore(_) => "restore".to_owned(),
@@ -146,9 +146,9 @@ impl AuditEntry {
         principal: &Principal,
         request: &Request,
     ) -> Option<Box<Self>> {
-        let right = Right::of(request);
-        if let Err(error) = access.check(principal, right) {
-            log_rejection(Some(principal), &describe(request), &error.message);
+        let right = AccessRight::required_for(request);
+        if let Err(error) = access.authorize(principal, right) {
+            log_rejection(Some(principal), &describe_request(request), &error.message);
             return None;
         }
         // Skip the requests that the dashboard and `quorate top` poll, which would flood the log.
@@ -161,7 +161,7 @@ impl AuditEntry {
         let is_frequent =
             is_monitoring || matches!(request, Request::Restore(_) | Request::WriteBatch(_));
         (right.role == Role::Admin && !is_frequent).then(|| {
-            let mut entry = Box::new(Self::begin(principal, describe(request)));
+            let mut entry = Box::new(Self::begin(principal, describe_request(request)));
             if let Request::Access(request) = request
                 && let AccessRequest::Change(AccessChange::Revoke { even_own, .. }) = request.action
             {
@@ -208,7 +208,7 @@ impl Drop for AuditEntry {
 fn may_log_rejection(principal: Option<&Principal>) -> bool {
     let mut all = LOG_QUOTAS.lock().unwrap_or_else(PoisonError::into_inner);
     let mut user = principal.map(|principal| principal.name.clone());
-    if USERS_MAX <= all.len() && !all.contains_key(&user) {
+    if TRACKED_USERS_MAX <= all.len() && !all.contains_key(&user) {
         user = None;
     }
     let now = Instant::now();
@@ -218,7 +218,7 @@ fn may_log_rejection(principal: Option<&Principal>) -> bool {
         last_report: now,
         suppressed: 0,
     });
-    let has_capacity = own.logged < REJECTIONS_MAX;
+    let has_capacity = own.logged < LOGGED_REJECTIONS_MAX;
     if has_capacity {
         own.logged += 1;
     } else {
@@ -228,12 +228,12 @@ fn may_log_rejection(principal: Option<&Principal>) -> bool {
 }
 
 /// Logs the numbers of suppressed rejections, and resets the quotas whose period has ended.
-pub(crate) fn report_suppressed() {
+pub(crate) fn log_suppressed_rejections() {
     let now = Instant::now();
     let mut all = LOG_QUOTAS.lock().unwrap_or_else(PoisonError::into_inner);
     all.retain(|user, own| {
         let is_over = own.began + REJECTIONS_PERIOD <= now;
-        if own.suppressed != 0 && (is_over || own.last_report + REPORT_EVERY <= now) {
+        if own.suppressed != 0 && (is_over || own.last_report + SUPPRESSED_REPORT_INTERVAL <= now) {
             own.last_report = now;
             let count = mem::take(&mut own.suppressed);
             tracing::warn!(target: LOG_TARGET, user = user.as_deref(), count, "refusals suppressed");

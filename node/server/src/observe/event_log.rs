@@ -3,7 +3,7 @@
 //! Keys are never logged, only their length and hash. Values are not logged at all.
 
 use bytes::Bytes;
-use quorate_core::effect::event::Event;
+use quorate_core::effect::observability_event::Event;
 use quorate_gossip::{Event as Membership, MemberState};
 use quorate_ring::NodeId;
 use xxhash_rust::xxh3::xxh3_64;
@@ -70,19 +70,19 @@ pub(crate) fn report_event(event: &Event, name: &dyn Fn(NodeId) -> String, metri
         }
         Event::Queried {
             examined,
-            point_reads: read,
-            returned: found,
+            point_reads,
+            returned,
         } => metrics
             .reads
-            .count_query_records([*examined, *read, *found]),
+            .count_query_records([*examined, *point_reads, *returned]),
         Event::Paxos { step } => metrics.count_paxos_step(step.as_str()),
         Event::FallbackUsed { .. } | Event::HintDelivered { .. } | Event::HintLost { .. } => {
-            report_hint(event, name, metrics);
+            log_hint_event(event, name, metrics);
         }
         Event::DirectoryFenced { .. }
         | Event::Quarantined { .. }
         | Event::Rebuilding { .. }
-        | Event::Rebuilt => report_identity(event, metrics),
+        | Event::Rebuilt => log_node_identity_event(event, metrics),
         Event::Membership(Membership::Changed(update)) => {
             let node = name(update.node);
             match update.state {
@@ -100,7 +100,7 @@ pub(crate) fn report_event(event: &Event, name: &dyn Fn(NodeId) -> String, metri
         | Event::IndexBuilt { .. }
         | Event::GarbageCollected { .. }
         | Event::DroppedBucketsPurged { .. }
-        | Event::GcBlocked { .. } => report_background(event, name, metrics),
+        | Event::GcBlocked { .. } => log_background_event(event, name, metrics),
         Event::MemberMoved { name, address } => {
             tracing::info!(node = name, address, "moved to another address");
         }
@@ -136,7 +136,7 @@ pub(crate) fn report_event(event: &Event, name: &dyn Fn(NodeId) -> String, metri
     clippy::wildcard_enum_match_arm,
     reason = "the caller reports the other events"
 )]
-fn report_background(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &Metrics) {
+fn log_background_event(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &Metrics) {
     match event {
         Event::ReplicasCompared {
             peer,
@@ -159,7 +159,7 @@ fn report_background(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &M
         Event::GarbageCollected { .. }
         | Event::DroppedBucketsPurged { .. }
         | Event::GcBlocked { .. } => {
-            report_gc(event, name, metrics);
+            log_gc_event(event, name, metrics);
         }
         Event::IndexBuilt { bucket, index } => {
             metrics.background.indexes_built.inc();
@@ -167,7 +167,7 @@ fn report_background(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &M
         }
         Event::ManyItems { key } => {
             let bucket = key.bucket.0;
-            let key = key_fingerprint(&key.parts().0);
+            let key = key_fingerprint(&key.key_and_sort_key().0);
             tracing::warn!(
                 bucket,
                 key,
@@ -205,7 +205,7 @@ fn report_background(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &M
     clippy::wildcard_enum_match_arm,
     reason = "the caller reports the other events"
 )]
-fn report_hint(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &Metrics) {
+fn log_hint_event(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &Metrics) {
     match event {
         Event::FallbackUsed {
             owner,
@@ -232,7 +232,7 @@ fn report_hint(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &Metrics
     clippy::wildcard_enum_match_arm,
     reason = "the caller reports the other events"
 )]
-fn report_identity(event: &Event, metrics: &Metrics) {
+fn log_node_identity_event(event: &Event, metrics: &Metrics) {
     match event {
         Event::DirectoryFenced { uuid, reason } => {
             metrics.identity_fenced.inc();
@@ -262,8 +262,11 @@ fn report_identity(event: &Event, metrics: &Metrics) {
 }
 
 /// Logs and counts garbage collection events, including the reasons why tombstones cannot be purged yet.
-#[expect(clippy::wildcard_enum_match_arm, reason = "the caller reports the rest")]
-fn report_gc(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &Metrics) {
+#[expect(
+    clippy::wildcard_enum_match_arm,
+    reason = "the caller reports the rest"
+)]
+fn log_gc_event(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &Metrics) {
     match event {
         Event::GarbageCollected {
             is_purged: gone,

@@ -9,7 +9,7 @@ mod cluster;
 mod engine;
 mod gossip;
 mod hints;
-pub(crate) mod load;
+pub(crate) mod load_history;
 mod op_label;
 mod reads;
 mod register;
@@ -34,7 +34,7 @@ use prometheus_client::{
 };
 use quorate_wire::{ErrorCode, Limit, Response};
 
-use quorate_core::cluster::hedging::HedgeBudget;
+use quorate_core::cluster::hedged_read_budget::HedgeBudget;
 
 use self::{
     background::BackgroundMetrics,
@@ -43,7 +43,7 @@ use self::{
     engine::EngineMetrics,
     gossip::GossipMetrics,
     hints::HintMetrics,
-    load::LoadHistory,
+    load_history::LoadHistory,
     op_label::OPS,
     reads::ReadMetrics,
     register::{Label, register, register_family},
@@ -75,7 +75,7 @@ const OUTCOMES: [&str; 19] = [
     "internal",
     "cancelled",
 ];
-const CANCELLED: usize = OUTCOMES.len() - 1;
+const CANCELLED_OUTCOME_INDEX: usize = OUTCOMES.len() - 1;
 
 fn outcome_index(response: &Response) -> usize {
     let label = match response {
@@ -198,7 +198,7 @@ fn latency_histogram() -> Histogram {
     Histogram::new(exponential_buckets(0.000_1, 2.0, 18))
 }
 
-fn register_constants(registry: &mut Registry, name: &str, memory: usize) {
+fn register_constant_gauges(registry: &mut Registry, name: &str, memory: usize) {
     let budget: Gauge = register(registry, "memory_budget_bytes", "The setting `memory`");
     budget.set(i64::try_from(memory).unwrap_or(i64::MAX));
     let info = vec![
@@ -212,8 +212,8 @@ impl Metrics {
     #[expect(clippy::too_many_lines, reason = "a list of series")]
     pub(crate) fn new(name: &str, memory: usize) -> Self {
         let mut registry = Registry::with_prefix("quorate");
-        register_constants(&mut registry, name, memory);
-        let served = register_request_series(&mut registry);
+        register_constant_gauges(&mut registry, name, memory);
+        let requests = register_request_series(&mut registry);
         let sync_latency = latency_histogram();
         registry.register_with_unit(
             "storage_fsync_duration",
@@ -236,7 +236,7 @@ impl Metrics {
             counter
         };
         Self {
-            requests: served,
+            requests,
             load: LoadHistory::new(),
             sync_latency,
             engine,
@@ -348,7 +348,7 @@ impl Metrics {
 
     /// Counts a request that its client cancelled, whatever its outcome.
     pub(crate) fn count_cancelled(&self, op: Op, took: Duration) {
-        self.count_request(op, CANCELLED, took);
+        self.count_request(op, CANCELLED_OUTCOME_INDEX, took);
     }
 
     fn count_request(&self, op: Op, outcome: usize, took: Duration) {
@@ -422,7 +422,8 @@ impl Metrics {
                 .set(gauge(count));
         }
         self.unreachable.set(gauge(now.unreachable));
-        self.background.set_time_share_gauge(now.background_share);
+        self.background
+            .set_job_time_budget_gauge(now.background_share);
         self.background.set_repaired_gauge(now.repaired_records);
         self.background.update_job_times(&now.job_times);
         self.background

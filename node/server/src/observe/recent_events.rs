@@ -10,14 +10,14 @@
 use std::sync::Mutex;
 
 use lru::LruCache;
-use quorate_core::{effect::event::Event, message::BucketId, storage::RecordKey};
+use quorate_core::{effect::observability_event::Event, message::BucketId, storage::RecordKey};
 use quorate_gossip::{Event as Membership, MemberState};
 use quorate_ring::NodeId;
 use quorate_wire::Name;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
-use crate::view::{self, data::BucketKeyView, text::rfc3339};
+use crate::view::{self, data::BucketKeyView, text_formats::rfc3339};
 
 /// The maximum number of recent events that are kept.
 const EVENTS_MAX: usize = 256;
@@ -48,7 +48,7 @@ impl NameResolver<'_> {
     /// Returns the JSON of an event about one key.
     fn key_event_json(&self, kind: &str, key: &RecordKey) -> Value {
         let bucket = (self.bucket)(key.bucket);
-        let (key, sort) = key.parts();
+        let (key, sort) = key.key_and_sort_key();
         let mut json = view::json(BucketKeyView::new(&bucket, &Name::new(key, sort)));
         json["kind"] = json!(kind);
         json
@@ -93,7 +93,7 @@ impl RecentEvents {
     }
 
     /// Returns all events whose sequence number is above `after`.
-    pub(crate) fn since(&self, after: u64) -> Vec<RecentEvent> {
+    pub(crate) fn events_after(&self, after: u64) -> Vec<RecentEvent> {
         let entries = self.entries.lock().expect("a panic ends the process");
         let newer = entries
             .iter()
@@ -104,7 +104,7 @@ impl RecentEvents {
     }
 
     /// A receiver that changes with every new entry.
-    pub(crate) fn watch(&self) -> watch::Receiver<u64> {
+    pub(crate) fn subscribe(&self) -> watch::Receiver<u64> {
         self.newest_number.subscribe()
     }
 }
@@ -220,14 +220,14 @@ mod tests {
         for epoch in 1..=EVENTS_MAX as u64 + 2 {
             record(&recent_events, &ring(epoch));
         }
-        let newer = recent_events.since(3);
+        let newer = recent_events.events_after(3);
         assert_eq!(newer.first().unwrap().number, 4);
         assert_eq!(newer.len(), EVENTS_MAX - 1);
-        let mut changes = recent_events.watch();
+        let mut changes = recent_events.subscribe();
         assert!(!changes.has_changed().unwrap());
         record(&recent_events, &Event::Ready);
         let newest = *changes.borrow_and_update();
-        let next = recent_events.since(newest - 1);
+        let next = recent_events.events_after(newest - 1);
         let json = &next[0].json;
         assert_eq!(
             (next.len(), &json["kind"], &json["seen_by"]),
@@ -248,7 +248,7 @@ mod tests {
         for count in 26..=100 {
             record(&recent_events, &siblings(b"busy", count));
         }
-        let entries = recent_events.since(0);
+        let entries = recent_events.events_after(0);
         let kinds: Vec<_> = entries
             .iter()
             .map(|entry| entry.json["kind"].clone())
@@ -267,7 +267,7 @@ mod tests {
     fn ring_change_event_has_epoch_and_phase() {
         let recent_events = RecentEvents::default();
         record(&recent_events, &ring(7));
-        let json = &recent_events.since(0)[0].json;
+        let json = &recent_events.events_after(0)[0].json;
         assert_eq!(
             (&json["kind"], &json["epoch"], &json["state"]),
             (&json!("ring"), &json!(7), &json!("moving"))
@@ -283,6 +283,6 @@ mod tests {
                 limit: quorate_wire::Limit::KeyQueue,
             },
         );
-        assert!(recent_events.since(0).is_empty());
+        assert!(recent_events.events_after(0).is_empty());
     }
 }

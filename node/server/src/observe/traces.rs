@@ -20,7 +20,7 @@ tokio::task_local! {
 }
 
 /// Runs `work`. The requests that it passes to the node become children of `parent`.
-pub(crate) fn with_parent<F: Future>(
+pub(crate) fn with_parent_span<F: Future>(
     parent: TraceParent,
     work: F,
 ) -> impl Future<Output = F::Output> {
@@ -44,7 +44,7 @@ fn endpoint_variable() -> Option<&'static str> {
 /// Fails if the environment asks for traces that this build cannot export.
 pub(crate) fn check_supported() -> Result<(), ServeError> {
     match endpoint_variable() {
-        Some(name) if cfg!(not(feature = "otlp")) => Err(ServeError::config(&format!(
+        Some(name) if cfg!(not(feature = "otlp")) => Err(ServeError::invalid_config(&format!(
             "{name} is set, but {}. To run without traces, unset the variable",
             missing_feature("trace export", "otlp")
         ))),

@@ -2,14 +2,14 @@
 
 use std::time::{Duration, Instant as StdInstant, SystemTime, UNIX_EPOCH};
 
-use quorate_core::effect::api::Moment;
+use quorate_core::effect::node_io::ClockReading;
 use quorate_gossip::Instant;
 
 /// Ticks are delayed by this much, so that a slow wall clock does not trigger twice for one period.
 const TICK_DELAY_MS: u64 = 20;
 
 /// Returns the time from `now_ms` until just after the next multiple of `period`, which is at least 1 ms.
-pub(crate) fn until_tick(now_ms: u64, period: Duration) -> Duration {
+pub(crate) fn time_until_next_tick(now_ms: u64, period: Duration) -> Duration {
     let period_ms = u64::try_from(period.as_millis()).expect("the period is short");
     Duration::from_millis(period_ms - now_ms % period_ms + TICK_DELAY_MS)
 }
@@ -23,7 +23,7 @@ fn round_to_tick(now_ms: u64, time: Duration) -> Duration {
     const PERIOD: Duration = Duration::from_millis(500);
     let least = time.saturating_sub(PERIOD / 2);
     let least_ms = u64::try_from(least.as_millis()).expect("the time is short");
-    least + until_tick(now_ms.saturating_add(least_ms), PERIOD)
+    least + time_until_next_tick(now_ms.saturating_add(least_ms), PERIOD)
 }
 
 fn wall_ms() -> u64 {
@@ -47,23 +47,23 @@ impl Clock {
     }
 
     /// The monotonic time and the wall-clock time.
-    pub(crate) fn now(self) -> Moment {
-        Moment {
+    pub(crate) fn now(self) -> ClockReading {
+        ClockReading {
             wall_ms: wall_ms(),
-            mono: self.mono(),
+            mono: self.monotonic_now(),
         }
     }
 
     /// The monotonic time.
-    pub(crate) fn mono(self) -> Instant {
+    pub(crate) fn monotonic_now(self) -> Instant {
         let nanos = self.start.elapsed().as_nanos();
         Instant::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
     }
 
     /// Sleeps until the wall clock passes a multiple of `period`. Periodic tasks use this to share their
     /// wake-ups, which cost an idle node more than the tasks' work.
-    pub(crate) async fn tick(self, period: Duration) {
-        tokio::time::sleep(until_tick(self.now().wall_ms, period)).await;
+    pub(crate) async fn sleep_until_next_tick(self, period: Duration) {
+        tokio::time::sleep(time_until_next_tick(self.now().wall_ms, period)).await;
     }
 
     /// Converts an instant of the node's clock to a tokio instant, for timers.

@@ -20,7 +20,7 @@ use tokio::time::timeout;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{
-    clone_detection::{PeerProcesses, PeerRejection, canonical_address},
+    duplicate_node_detection::{PeerProcesses, PeerRejection, canonical_address},
     join,
     request_reader::{RequestReader, set_receive_window},
 };
@@ -60,7 +60,7 @@ pub(crate) fn server_config(
     budget: MemoryBudget,
 ) -> Result<ServerConfig, TlsError> {
     let mut settings = transport::server();
-    let window = VarInt::try_from(budget.client_window(usize::MAX));
+    let window = VarInt::try_from(budget.client_receive_window(usize::MAX));
     settings.receive_window(window.unwrap_or(VarInt::MAX));
     let mut config = credentials.server_config()?;
     config
@@ -205,7 +205,11 @@ impl QuicAcceptor {
             }
         };
         let outcome = handle.closing.run_until_cancelled(Box::pin(served)).await;
-        if outcome.is_none() && self.host.awaits_own_revocation(connection.remote_address()) {
+        if outcome.is_none()
+            && self
+                .host
+                .is_revoking_own_credential(connection.remote_address())
+        {
             let _ = timeout(SELF_REVOCATION_GRACE, connection.closed()).await;
         }
         if outcome.is_none() && check().is_ok() {
@@ -272,9 +276,9 @@ impl QuicAcceptor {
         user: &Arc<User>,
         handle: &ConnectionHandle,
     ) -> Result<(), AcceptError> {
-        let id = NodeId::of_name(&user.principal.name);
+        let id = NodeId::from_name(&user.principal.name);
         let (hello, (send, control)) = self
-            .accept_hello(connection, self.host.config().version)
+            .accept_hello(connection, self.host.cluster_config().version)
             .await?;
         if hello.is_join_request {
             let response = join::on_join_request(&self.host, &user.principal, send, control);
@@ -288,8 +292,9 @@ impl QuicAcceptor {
             self.reject_peer(connection, id);
             return Err(AcceptError::EarlierCluster);
         }
-        let link = self.host.link_to(id);
-        let Some(link) = link.filter(|link| link.is_to_node(&user.principal.name) && id != self.me)
+        let link = self.host.link_to_peer(id);
+        let Some(link) =
+            link.filter(|link| link.has_peer_name(&user.principal.name) && id != self.me)
         else {
             self.reject_peer(connection, id);
             // Do not audit this: a joining node dials every second, and its join requests are audited.
@@ -298,9 +303,13 @@ impl QuicAcceptor {
             }
             return Err(AcceptError::NotAMember(user.principal.name.clone()));
         };
-        let admit = self
-            .peer_processes
-            .admit(&self.host, name, link.address(), connection, peer);
+        let admit = self.peer_processes.admit_peer_process(
+            &self.host,
+            name,
+            link.address(),
+            connection,
+            peer,
+        );
         if let Err(rejection) = Box::pin(admit).await {
             connection.close(
                 quic_close_code(rejection.close_code()),
@@ -318,17 +327,20 @@ impl QuicAcceptor {
         connection.set_max_concurrent_uni_streams(VarInt::from_u32(PEER_STREAMS_MAX));
         let supported = ClusterVersion::new(hello.proto_max);
         // The admission may have replaced the link with one to a new address.
-        let link = self.host.link_to(id).unwrap_or(link);
+        let link = self.host.link_to_peer(id).unwrap_or(link);
         link.set_peer_version(supported);
         // The cluster version may rise after the handshake, so recheck it at each heartbeat.
         let is_outdated =
-            || supported < ClusterVersion::NEWEST && supported < self.host.config().version;
+            || supported < ClusterVersion::NEWEST && supported < self.host.cluster_config().version;
         link.reconnect_now(connection.remote_address());
         handle.authenticate(user.clone())?;
         let peers = self.host.connections.peer_count();
-        set_receive_window(connection, self.host.buffers.budget.peer_window(peers));
+        set_receive_window(
+            connection,
+            self.host.buffers.budget.peer_receive_window(peers),
+        );
         self.spawn_peer_stream(connection, id, control);
-        let mut until_removed = std::pin::pin!(self.host.until_removed(id));
+        let mut until_removed = std::pin::pin!(self.host.wait_until_peer_removed(id));
         loop {
             // All three branches are cancel-safe.
             tokio::select! {
@@ -367,7 +379,7 @@ impl QuicAcceptor {
 
     fn on_datagram(&self, from: NodeId, datagram: Bytes) {
         let mut reader = FrameReader::new();
-        reader.feed(datagram);
+        reader.push_bytes(datagram);
         if let Ok(Some(frame)) = reader.next_frame() {
             self.host.on_peer_messages([frame], from);
             self.host.postpone_timer();
@@ -432,7 +444,7 @@ impl QuicAcceptor {
         let watched = connection.clone();
         self.tasks.spawn(async move {
             if watched.closed().await == quinn::ConnectionError::LocallyClosed {
-                host.cancel_connection(&send_queue);
+                host.cancel_connection_requests(&send_queue);
             }
         });
         // A send queue lasts as long as its connection, and so does its permit.
@@ -457,7 +469,7 @@ impl QuicAcceptor {
         mut send: quinn::SendStream,
         requests: FrameStream,
     ) -> Arc<SendQueue> {
-        send_queue.open();
+        send_queue.start_accepting_frames();
         let writer = send_queue.clone();
         let watched = connection.clone();
         self.tasks.spawn(async move {
@@ -480,8 +492,10 @@ impl QuicAcceptor {
         };
         let budget = self.host.buffers.budget;
         self.tasks.spawn(async move {
-            let window =
-                || budget.client_window(reader.host.connections.authenticated_count(Port::Quic));
+            let window = || {
+                budget
+                    .client_receive_window(reader.host.connections.authenticated_count(Port::Quic))
+            };
             let address = reader.connection.remote_address();
             let ended = audit::with_remote_address(address, reader.run(requests, window)).await;
             close_on_invalid_frames(&reader.connection, ended.err());

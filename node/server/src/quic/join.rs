@@ -28,13 +28,13 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     access::user::User,
     config::error::ServeError,
-    dev::partition::NetworkPartition,
     host::Host,
     net::{
         frames::{FrameStream, HANDSHAKE_TIMEOUT, HandshakeError, quic_close_code},
-        link::Link,
+        peer_link::Link,
     },
     observe::audit::{self, AuditEntry},
+    simulated_network::partition::NetworkPartition,
 };
 
 /// How long a joining node keeps retrying until a member responds.
@@ -97,7 +97,7 @@ enum JoinError {
 impl JoinError {
     /// Returns true if another attempt to join is pointless. A former `member` retries after a conflict: the
     /// cluster may still believe that this node's previous process is running at another address.
-    fn is_final(&self, member: bool) -> bool {
+    fn is_permanent(&self, member: bool) -> bool {
         match self {
             Self::Rejected(error) if error.code == ErrorCode::Conflict => !member,
             Self::Rejected(error) => error.code != ErrorCode::Unavailable,
@@ -156,10 +156,10 @@ impl Joiner {
             let deadline = Instant::now() + PROBE_TIMEOUT;
             while let Ok(Some(response)) = timeout_at(deadline, pending.next()).await {
                 match response {
-                    Ok((from, welcome)) => {
-                        responded(NodeId::of_name(&from.principal.name), welcome);
+                    Ok((from, join_response)) => {
+                        responded(NodeId::from_name(&from.principal.name), join_response);
                     }
-                    Err((address, error)) if error.is_final(false) => {
+                    Err((address, error)) if error.is_permanent(false) => {
                         rejected(format!("{address}: {error}"));
                     }
                     Err(_) => {}
@@ -193,8 +193,8 @@ impl Joiner {
                 let mut problems = Vec::new();
                 for address in &self.seed_addresses {
                     match self.request_join(&self.credentials, address, None).await {
-                        Ok((_, welcome)) => match check(&welcome) {
-                            Ok(()) => return Ok(welcome),
+                        Ok((_, join_response)) => match check(&join_response) {
+                            Ok(()) => return Ok(join_response),
                             Err(problem) => problems.push(format!("{address}: {problem}")),
                         },
                         Err(error) => {
@@ -203,7 +203,7 @@ impl Joiner {
                             if !has_logged {
                                 tracing::warn!(%address, %error, "cannot join through this member");
                             }
-                            let stop = error.is_final(member);
+                            let stop = error.is_permanent(member);
                             problems.push(format!("{address}: {error}"));
                             if stop {
                                 return Err(ServeError::JoinFailed { problems });
@@ -273,7 +273,7 @@ impl Joiner {
         connection.close(quic_close_code(close::SHUTDOWN), b"done");
         endpoint.wait_idle().await;
         match response.kind {
-            kind::WELCOME => Ok((member, decode_body(&response.body)?)),
+            kind::JOIN_RESPONSE => Ok((member, decode_body(&response.body)?)),
             frame::kind::ERROR => Err(JoinError::Rejected(decode_body(&response.body)?)),
             _ => Err(JoinError::Handshake(HandshakeError::NoHello)),
         }
@@ -308,9 +308,9 @@ impl Joiner {
     /// acknowledge writes that the cluster never gets. Never returns.
     pub(crate) async fn fetch_config_on_removal(&self, host: &Host, link: &Link) {
         loop {
-            let address = link.until_removal_notice().await;
+            let address = link.wait_for_removal_notice().await;
             if !host.is_unadmitted() {
-                self.resend_join(host, address, |name| link.is_to_node(name))
+                self.resend_join(host, address, |name| link.has_peer_name(name))
                     .await;
             }
             sleep(REMOVAL_RETRY_EVERY).await;
@@ -321,9 +321,9 @@ impl Joiner {
     async fn resend_join(&self, host: &Host, address: &str, is_expected: impl Fn(&str) -> bool) {
         // The certificates may have been reloaded since the start.
         match self.request_join(&host.credentials(), address, None).await {
-            Ok((from, welcome)) => match (host.check_user(&from), &from.principal.name) {
+            Ok((from, join_response)) => match (host.check_user(&from), &from.principal.name) {
                 (Ok(()), name) if is_expected(name) => {
-                    host.on_join_reply(NodeId::of_name(name), &welcome);
+                    host.on_join_response(NodeId::from_name(name), &join_response);
                 }
                 (Ok(()), name) => {
                     tracing::warn!(%address, name, "an unexpected node responded to the join request");
@@ -365,9 +365,9 @@ pub(crate) async fn on_join_request(
         }
     });
     match response {
-        Ok(welcome) => {
+        Ok(join_response) => {
             AuditEntry::begin(applicant, "ask to join".to_owned()).log_outcome(None);
-            write_frame(&mut send, kind::WELCOME, &welcome).await?;
+            write_frame(&mut send, kind::JOIN_RESPONSE, &join_response).await?;
         }
         Err(error) => {
             audit::log_rejection(Some(applicant), "ask to join", &error.message);

@@ -13,12 +13,14 @@ use crate::{
     host::Host,
     memory::{
         pool::{ByteLease, BytePool, SMALL_LEASE_BYTES},
-        response_sizes::BucketSlot,
+        response_size_estimates::BucketEstimateIndex,
     },
     net::{
-        buffers::{MEMORY_WAIT, reject_for_memory},
-        codec::{ClientBatch, cancel_positions, decode_request, remove_cancelled, send_response},
-        frames::{ARRIVAL_TIMEOUT, FrameStream, ReceiveError, StreamEvent},
+        buffer_pools::{MEMORY_WAIT, reject_for_memory},
+        codec::{
+            ClientBatch, cancel_frame_positions, decode_request, remove_cancelled, send_response,
+        },
+        frames::{FrameStream, LARGE_FRAME_TIMEOUT, ReceiveError, StreamEvent},
         send_queue::SendQueue,
     },
 };
@@ -64,14 +66,14 @@ impl RequestReader {
                 StreamEvent::LargeHeader(length) => {
                     // Limit the total time, so that a client cannot hold memory by trickling bytes.
                     let received = timeout(
-                        ARRIVAL_TIMEOUT,
-                        self.receive_large(&mut stream, length, &mut frames),
+                        LARGE_FRAME_TIMEOUT,
+                        self.receive_large_frame(&mut stream, length, &mut frames),
                     );
                     let Some((turn, lease)) =
                         received.await.map_err(|_| ReceiveError::Stalled)??
                     else {
                         if let Some(id) = stream.skip_body() {
-                            self.reject(id, Limit::RequestBytesInFlight);
+                            self.reject_over_memory_limit(id, Limit::RequestBytesInFlight);
                         }
                         continue;
                     };
@@ -86,7 +88,7 @@ impl RequestReader {
                 if self.connection.close_reason() == Some(ConnectionError::LocallyClosed) {
                     return Ok(());
                 }
-                self.reserve_and_start(&mut frames, large.take(), deadline)
+                self.reserve_memory_and_start(&mut frames, large.take(), deadline)
                     .await;
             }
             // Release a large buffer, in case the connection now goes idle.
@@ -96,7 +98,7 @@ impl RequestReader {
 
     /// Waits for the memory of the first requests in `frames`, and starts them. Rejects them at the
     /// `deadline`. `large` is the memory of the first frame, if that was reserved during its arrival.
-    async fn reserve_and_start(
+    async fn reserve_memory_and_start(
         &self,
         frames: &mut Vec<Frame>,
         large: Option<ByteLease>,
@@ -122,7 +124,7 @@ impl RequestReader {
                 break;
             }
         }
-        let cancelled = cancel_positions(&frames[..count]);
+        let cancelled = cancel_frame_positions(&frames[..count]);
         frames.drain(..count);
         let mut limit = Limit::AnswerBytes;
         let reserve = async {
@@ -132,9 +134,9 @@ impl RequestReader {
             let requests = match large {
                 Some(lease) => lease,
                 None if written == 0
-                    || (written <= SMALL_LEASE_BYTES && !self.request_pool.is_exhausted()) =>
+                    || (written <= SMALL_LEASE_BYTES && !self.request_pool.is_far_over_limit()) =>
                 {
-                    self.request_pool.charge(written)
+                    self.request_pool.reserve_without_waiting(written)
                 }
                 None => self.request_pool.reserve(written).await,
             };
@@ -143,12 +145,13 @@ impl RequestReader {
         let leases = timeout_at(deadline, reserve).await.ok();
         if leases.is_none() {
             // Reject only data requests; admin requests must work even when memory is exhausted.
-            let is_data = |(_, request): &mut (u64, _)| BucketSlot::for_request(request).is_some();
+            let is_data =
+                |(_, request): &mut (u64, _)| BucketEstimateIndex::for_request(request).is_some();
             for (id, request) in requests.extract_if(.., is_data) {
                 buffers
                     .response_sizes
-                    .lower_estimates(BucketSlot::for_request(&request));
-                self.reject(id, limit);
+                    .lower_estimates(BucketEstimateIndex::for_request(&request));
+                self.reject_over_memory_limit(id, limit);
             }
         }
         let send_queue = self.send_queue.clone();
@@ -159,7 +162,7 @@ impl RequestReader {
 
     /// Receives a large frame. Returns its leases from the connection's pool and from the user's pool, or
     /// `None` if one of them takes longer than `MEMORY_WAIT`.
-    async fn receive_large(
+    async fn receive_large_frame(
         &self,
         stream: &mut FrameStream,
         length: usize,
@@ -168,7 +171,7 @@ impl RequestReader {
         let Ok(turn) = timeout(MEMORY_WAIT, self.partial_frames.reserve(length)).await else {
             return Ok(None);
         };
-        let mut lease = self.request_pool.charge(0);
+        let mut lease = self.request_pool.reserve_without_waiting(0);
         // An estimate of the bytes that arrived together with the header.
         let mut arrived = SMALL_LEASE_BYTES;
         while frames.is_empty() {
@@ -181,13 +184,13 @@ impl RequestReader {
             {
                 return Ok(None);
             }
-            arrived += stream.receive_more(frames).await?;
+            arrived += stream.continue_partial_frame(frames).await?;
         }
         lease.grow(length - lease.bytes());
         Ok(Some((turn, lease)))
     }
 
-    fn reject(&self, id: u64, limit: Limit) {
+    fn reject_over_memory_limit(&self, id: u64, limit: Limit) {
         let error = reject_for_memory(limit, &self.host.metrics);
         send_response(&self.send_queue, id, &Response::Error(error));
     }

@@ -8,7 +8,7 @@ use std::borrow::Cow;
 use bytes::Bytes;
 use quorate_core::{
     cluster::{
-        access::{AccessTable, Resource, Right},
+        authorization::{AccessRight, AccessTable, Resource},
         buckets::BUCKET_NAME_BYTES_MAX,
     },
     message::{Principal, Role},
@@ -21,7 +21,7 @@ use quorate_wire::ErrorBody;
 
 fn required_role(command: &CommandSpec, argv: &[Bytes]) -> Role {
     let may_write_elsewhere = command.scope == AccessScope::SourceDatabase && argv.len() > 3;
-    if command.writes() && !may_write_elsewhere {
+    if command.may_write() && !may_write_elsewhere {
         Role::Write
     } else {
         Role::Read
@@ -46,7 +46,7 @@ pub(super) fn check_command(
     argv: &[Bytes],
 ) -> Result<(), Reply> {
     let role = required_role(command, argv);
-    let check = |resource| access.check(user, Right::new(role, resource));
+    let check = |resource| access.authorize(user, AccessRight::new(role, resource));
     let check_channels = |names: &[Bytes]| {
         names
             .iter()
@@ -56,7 +56,7 @@ pub(super) fn check_command(
     let checked = match command.scope {
         AccessScope::Database | AccessScope::SourceDatabase => check(Resource::Bucket(bucket)),
         AccessScope::AllDatabases => check(Resource::Cluster),
-        AccessScope::Admin => access.check(user, Right::ADMIN),
+        AccessScope::Admin => access.authorize(user, AccessRight::ADMIN),
         AccessScope::FirstChannel => check_channels(&argv[1..2]),
         AccessScope::Channels => check_channels(&argv[1..]),
         AccessScope::NumSub if is_subcommand("numsub") || is_subcommand("shardnumsub") => {
@@ -80,9 +80,9 @@ pub(super) fn check_channel(
     role: Role,
     name: &[u8],
 ) -> Result<(), ErrorBody> {
-    access.check(
+    access.authorize(
         user,
-        Right::new(role, Resource::Channel(&channel_prefix(name))),
+        AccessRight::new(role, Resource::Channel(&channel_prefix(name))),
     )
 }
 

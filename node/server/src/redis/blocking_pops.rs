@@ -12,19 +12,19 @@ use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use quorate_core::message::Role;
 use quorate_redis::{
     command::{BlockingPop, KeyCommand},
+    command_plan::check_key_length,
     key_queue::error_reply,
-    plan::check_key,
-    resp::{Reply, argv_bytes},
+    resp::{Reply, argv_memory_bytes},
 };
 use quorate_wire::{Limit, Name};
 use tokio::{task::yield_now, time::sleep};
 
 use super::{
     key_queues::Database,
-    outbox::await_single_reply,
+    reply_queue::await_single_reply,
     session::{POP_ARGS_BYTES_MAX, RedisSession},
 };
-use crate::net::buffers::reject_for_memory;
+use crate::net::buffer_pools::reject_for_memory;
 
 /// The maximum number of keys of one blocking pop.
 const KEYS_MAX: usize = 256;
@@ -33,7 +33,7 @@ const KEYS_MAX: usize = 256;
 struct BlockedClientGuard<'a>(&'a AtomicUsize);
 
 impl<'a> BlockedClientGuard<'a> {
-    fn enter(clients: &'a AtomicUsize) -> Self {
+    fn count_as_blocked(clients: &'a AtomicUsize) -> Self {
         clients.fetch_add(1, Ordering::Relaxed);
         Self(clients)
     }
@@ -55,19 +55,19 @@ impl RedisSession {
         may_wait: bool,
     ) -> Result<Reply, Reply> {
         let (keys, wait) = BlockingPop::parse_args(args)?;
-        if keys.len() > KEYS_MAX || argv_bytes(args) > POP_ARGS_BYTES_MAX {
+        if keys.len() > KEYS_MAX || argv_memory_bytes(args) > POP_ARGS_BYTES_MAX {
             let most = POP_ARGS_BYTES_MAX >> 10;
             let message = format!(
                 "'{name}' takes at most {KEYS_MAX} keys and {most} KiB; nothing was applied"
             );
             return Err(Reply::error(&message));
         }
-        keys.iter().try_for_each(|key| check_key(key))?;
+        keys.iter().try_for_each(|key| check_key_length(key))?;
         let database = self.selected_database().await?;
-        database.kind.check_whole_values(name)?;
+        database.kind.check_plain_value_bucket(name)?;
         // Watch for a disconnect from now on, because even the first attempt may be slow. Yielding lets the
         // connection notice a disconnect that has already happened.
-        let _stall = may_wait.then(|| self.stalls.begin());
+        let _stall = may_wait.then(|| self.stalls.begin_stall());
         yield_now().await;
         for key in keys {
             self.check_may_continue()?;
@@ -78,7 +78,7 @@ impl RedisSession {
         if !may_wait {
             return Ok(Reply::NilArray);
         }
-        let _blocked = BlockedClientGuard::enter(&self.frontend.stats.blocked);
+        let _blocked = BlockedClientGuard::count_as_blocked(&self.frontend.stats.blocked);
         self.wait_and_pop(&database, pop, keys, wait).await
     }
 
@@ -92,10 +92,10 @@ impl RedisSession {
         may_wait: bool,
     ) -> Option<Reply> {
         let name = Name::from_key(key.clone());
-        let take = pop.attempt(key.clone());
+        let take = pop.non_blocking_pop(key.clone());
         let disconnected = self.caller.disconnected.clone();
         let closing = self.closing.clone();
-        let step = KeyCommand::custom(true, key.len(), move |entry, env| {
+        let step = KeyCommand::from_closure(true, key.len(), move |entry, env| {
             if may_wait && (disconnected.is_cancelled() || closing.is_cancelled()) {
                 return Reply::NilArray;
             }

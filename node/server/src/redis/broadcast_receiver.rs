@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use tokio::sync::mpsc;
 
-use super::{broadcast::Broadcast, frontend::RedisFrontend};
+use super::{peer_broadcast::Broadcast, shared_state::RedisFrontend};
 use crate::memory::pool::BytePool;
 
 /// The memory of a waiting message, in addition to its broadcast.
@@ -25,12 +25,14 @@ pub(super) fn start_receiving(frontend: &Arc<RedisFrontend>) {
         };
         let size = bytes.len() + MESSAGE_OVERHEAD_BYTES;
         match Broadcast::decode(bytes) {
-            Some(Broadcast::Published(_)) if frontend.channels.is_unused() => {}
+            Some(Broadcast::Published(_)) if frontend.channels.has_no_subscriptions() => {}
             Some(Broadcast::Published(_)) if pool.is_full() => {
                 frontend.host.metrics.count_dropped_message("published");
             }
             // Ignore a send error: the node stops.
-            Some(Broadcast::Published(message)) => drop(arrived.send((message, pool.charge(size)))),
+            Some(Broadcast::Published(message)) => {
+                drop(arrived.send((message, pool.reserve_without_waiting(size))))
+            }
             Some(Broadcast::ClaimTurn { key, turn }) => {
                 frontend
                     .key_queues

@@ -3,15 +3,18 @@
 use bytes::Bytes;
 use quorate_redis::{
     ScanOptions,
-    command::{ArgSplit, CommandSpec, DEL, Handler, RangeCommand, ReplyJoin, SortedSupport, join},
+    command::{
+        ArgSplit, CommandSpec, DEL, Handler, RangeCommand, ReplyCombiner, SortedBucketSupport,
+        combine_replies,
+    },
+    command_plan::{FIELD_PREFIX, MEMBER_PREFIX},
     key_queue::{TIMEOUT_MS, error_reply, siblings_error},
-    plan::{FIELD_PREFIX, MEMBER_PREFIX},
     resp::Reply,
     value::Value,
 };
 use quorate_wire::{
     Mode, Name, QueryItem, QueryRange, QueryReply, QueryRequest, QuerySource, Request, Response,
-    name,
+    record_name,
 };
 
 use super::{
@@ -87,7 +90,7 @@ impl RedisSession {
                 .await;
         };
         let replies = self.run_on_each_key(database, command, operands).await;
-        Ok(join(replies, joined, command.writes()))
+        Ok(combine_replies(replies, joined, command.may_write()))
     }
 
     /// Runs a command on one collection.
@@ -99,12 +102,12 @@ impl RedisSession {
         args: &[Bytes],
     ) -> Result<Reply, Reply> {
         let pages = |prefix| self.item_pages(database, key, prefix, PAGE_ITEMS);
-        let SortedSupport::Range(command) = command.sorted_support else {
+        let SortedBucketSupport::Range(command) = command.sorted_support else {
             return Err(Reply::error("this command is not a range read"));
         };
         match command {
             RangeCommand::Del => self.delete_collection(database, key).await,
-            RangeCommand::Exists => Ok(Reply::flag(
+            RangeCommand::Exists => Ok(Reply::from_bool(
                 self.first_sort_key(database, key).await?.is_some(),
             )),
             RangeCommand::Type => Ok(Reply::Simple(
@@ -150,7 +153,7 @@ impl RedisSession {
         let Some(cursor) = cursor.filter(|cursor| cursor.len() > 8) else {
             return Ok(None);
         };
-        let (key, _) = name::split_item(&cursor.slice(8..));
+        let (key, _) = record_name::split_item(&cursor.slice(8..));
         Ok(self.first_sort_key(database, &key).await?.map(|_| key))
     }
 
@@ -204,20 +207,22 @@ impl RedisSession {
                 Ok(Some(items)) => items
                     .into_iter()
                     .map(|item| Name::new(key.clone(), item.sort)),
-                Ok(None) => return Ok(Reply::flag(has_deleted)),
+                Ok(None) => return Ok(Reply::from_bool(has_deleted)),
                 Err(error) => break error,
             };
-            let replies = self.run_on_records(database, &DEL, items.collect()).await;
-            let joined = join(replies, ReplyJoin::Sum, true);
+            let replies = self
+                .run_command_per_record(database, &DEL, items.collect())
+                .await;
+            let joined = combine_replies(replies, ReplyCombiner::Sum, true);
             let Reply::Integer(count) = joined else {
                 break joined;
             };
             has_deleted |= count > 0;
         };
         let done = has_deleted.then_some(Reply::Integer(1));
-        Err(join(
+        Err(combine_replies(
             done.into_iter().chain([error]).collect(),
-            ReplyJoin::Sum,
+            ReplyCombiner::Sum,
             true,
         ))
     }
@@ -269,7 +274,7 @@ impl RedisSession {
             )
         });
         Ok(Reply::Array(vec![
-            Reply::text(next.unwrap_or(0).to_string()),
+            Reply::bulk_text(next.unwrap_or(0).to_string()),
             Reply::Array(found),
         ]))
     }
@@ -280,7 +285,7 @@ async fn count_items(mut pages: ItemPager<'_>) -> Result<Reply, Reply> {
     while let Some(items) = pages.next().await? {
         count += items.len();
     }
-    Ok(Reply::count(count))
+    Ok(Reply::from_count(count))
 }
 
 /// Reads all items and maps them with `convert`. Fails beyond `COLLECTION_BYTES_MAX`.
@@ -296,7 +301,7 @@ async fn collect_items<T>(
         .buffers
         .responses
         .user_share(&pages.session.caller.user)
-        .charge(0);
+        .reserve_without_waiting(0);
     while let Some(items) = pages.next().await? {
         for item in &items {
             all.push(convert(item)?);

@@ -3,14 +3,14 @@
 
 use bytes::Bytes;
 use quorate_redis::{
-    command::{COMMANDS, CommandSpec, Handler, KeyPositions, find, lookup},
+    command::{COMMANDS, CommandSpec, Handler, KeyPositions, lookup, lookup_and_check_arity},
     resp::Reply,
 };
 
 fn map_reply<const N: usize>(fields: [(&str, Reply); N]) -> Reply {
     Reply::Map(
         fields
-            .map(|(name, value)| (Reply::text(name), value))
+            .map(|(name, value)| (Reply::bulk_text(name), value))
             .into(),
     )
 }
@@ -40,9 +40,9 @@ fn key_spec(command: &CommandSpec) -> Option<Reply> {
             )
         }
     };
-    let typed = |kind, spec| map_reply([("type", Reply::text(kind)), ("spec", spec)]);
+    let typed = |kind, spec| map_reply([("type", Reply::bulk_text(kind)), ("spec", spec)]);
     let index = map_reply([("index", Reply::Integer(index.into()))]);
-    let access = if command.writes() { "RW" } else { "RO" };
+    let access = if command.may_write() { "RW" } else { "RO" };
     Some(map_reply([
         ("flags", Reply::Set(vec![Reply::Simple(access)])),
         ("begin_search", typed("index", index)),
@@ -54,7 +54,7 @@ fn describe_command(command: &CommandSpec) -> Reply {
     let keys = command.keys;
     let mut flags = Vec::new();
     let mut categories = Vec::new();
-    if command.writes() {
+    if command.may_write() {
         flags.push(Reply::Simple("write"));
         categories.push(Reply::Simple("@write"));
     } else if keys != KeyPositions::None || matches!(command.handler, Handler::Keyspace(_)) {
@@ -72,7 +72,7 @@ fn describe_command(command: &CommandSpec) -> Reply {
     let tips = Reply::Set(Vec::new());
     let subcommands = Reply::Array(Vec::new());
     Reply::Array(vec![
-        Reply::text(command.name),
+        Reply::bulk_text(command.name),
         Reply::Integer(command.arity.into()),
         Reply::Set(flags),
         Reply::Integer(first),
@@ -88,11 +88,13 @@ fn describe_command(command: &CommandSpec) -> Reply {
 /// Handles `COMMAND GETKEYS`. Clients match the error messages, so keep their wording.
 fn on_getkeys(argv: &[Bytes]) -> Result<Reply, Reply> {
     let invalid = || Reply::error("Invalid arguments specified for command");
-    let command = find(argv).map_err(|_| invalid())?;
+    let command = lookup_and_check_arity(argv).map_err(|_| invalid())?;
     if command.keys == KeyPositions::None {
         return Err(Reply::error("The command has no key arguments"));
     }
-    Ok(Reply::strings(command.keys_of(argv).ok_or_else(invalid)?))
+    Ok(Reply::bulk_array(
+        command.keys_of(argv).ok_or_else(invalid)?,
+    ))
 }
 
 /// Handles `COMMAND`.
@@ -103,7 +105,7 @@ pub(super) fn on_command(args: &[Bytes]) -> Result<Reply, Reply> {
     };
     let describe = |name: &Bytes| lookup(name).map_or(Reply::Nil, describe_command);
     match (&subcommand.to_ascii_lowercase()[..], operands) {
-        (b"count", []) => Ok(Reply::count(COMMANDS.len())),
+        (b"count", []) => Ok(Reply::from_count(COMMANDS.len())),
         (b"info", []) => Ok(all()),
         // Limit the names, because each description takes about 100 times the memory of its name.
         (b"info", names) if names.len() > 4 * COMMANDS.len() => Err(Reply::error(
@@ -112,7 +114,9 @@ pub(super) fn on_command(args: &[Bytes]) -> Result<Reply, Reply> {
         (b"info", names) => Ok(Reply::Array(names.iter().map(describe).collect())),
         (b"getkeys", [_, ..]) => on_getkeys(operands),
         (b"list", []) => {
-            let names = COMMANDS.iter().map(|command| Reply::text(command.name));
+            let names = COMMANDS
+                .iter()
+                .map(|command| Reply::bulk_text(command.name));
             Ok(Reply::Array(names.collect()))
         }
         // The server has no help texts.
@@ -143,7 +147,7 @@ mod tests {
             ("WATCH a b", "a b"),
             ("SINTERCARD 2 a b LIMIT 1", "a b"),
         ] {
-            let keys = Reply::strings(&split_args(keys));
+            let keys = Reply::bulk_array(&split_args(keys));
             assert_eq!(on_getkeys(&split_args(line)), Ok(keys), "{line}");
         }
         for line in [
@@ -166,14 +170,16 @@ mod tests {
         ] {
             assert_eq!(
                 on_getkeys(&split_args(line)),
-                Ok(Reply::strings(&split_args(keys)))
+                Ok(Reply::bulk_array(&split_args(keys)))
             );
         }
     }
 
     #[test]
     fn command_info_entry_has_ten_elements() {
-        let Reply::Array(mset) = describe_command(find(&split_args("MSET a 1")).unwrap()) else {
+        let Reply::Array(mset) =
+            describe_command(lookup_and_check_arity(&split_args("MSET a 1")).unwrap())
+        else {
             panic!("not an array");
         };
         assert_eq!(mset.len(), 10);

@@ -14,7 +14,7 @@ use std::{
 };
 
 use bytes::BytesMut;
-use quorate_redis::resp::{Argv, Encoder, Parser, Reply, argv_bytes};
+use quorate_redis::resp::{Argv, Encoder, Parser, Reply, argv_memory_bytes};
 use quorate_wire::{Limit, frame::BODY_BYTES_MAX};
 use tokio::{
     io::{
@@ -25,18 +25,18 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    frontend::RedisFrontend,
-    input::{Input, InputEnd},
-    outbox::{Disconnect, Outbox, OutboxReceiver, StallCounter},
+    read_ahead::{InputEndReason, ReadAheadInput},
+    reply_queue::{Disconnect, Outbox, OutboxReceiver, StallCounter},
     session::{COMMAND_OVERHEAD_BYTES, RedisSession},
+    shared_state::RedisFrontend,
     transaction::QueuedBytes,
 };
 use crate::{
-    access::{ConnectionHandle, transport::Transport},
+    access::{ConnectionHandle, plaintext_policy::TransportSecurity},
     memory::pool::{ByteLease, BytePool, SMALL_LEASE_BYTES},
     net::{
-        buffers::{MEMORY_WAIT, reserve_with_timeout},
-        frames::{ARRIVAL_TIMEOUT, STALL_TIMEOUT},
+        buffer_pools::{MEMORY_WAIT, reserve_with_timeout},
+        frames::{LARGE_FRAME_TIMEOUT, STALL_TIMEOUT},
     },
 };
 
@@ -54,7 +54,7 @@ const INITIAL_REPLY_ESTIMATE: usize = 1 << 20;
 pub(super) async fn serve_connection<S>(
     frontend: &Arc<RedisFrontend>,
     stream: S,
-    transport: Transport,
+    transport: TransportSecurity,
     handle: &Arc<ConnectionHandle>,
 ) where
     S: AsyncRead + AsyncWrite + Send + 'static,
@@ -78,10 +78,10 @@ pub(super) async fn serve_connection<S>(
         stalls: stalls.clone(),
         disconnected: session.caller.disconnected.clone(),
     };
-    let mut input = Input::new(
+    let mut input = ReadAheadInput::new(
         reader,
         frontend.read_ahead_pool.clone(),
-        stalls.watch(),
+        stalls.watch_stall_count(),
         session.caller.disconnected.clone(),
     );
     let mut commands = CommandReader {
@@ -95,7 +95,7 @@ pub(super) async fn serve_connection<S>(
     };
     let writer_ended = CancellationToken::new();
     let ends = writer_ended.clone().drop_guard();
-    let overflowed = commands.session.subscriber.overflow_token();
+    let overflowed = commands.session.subscriber.backlog_overflow_signal();
     let disconnected = commands.session.caller.disconnected.clone();
     let evicted = handle.closing.clone();
     let writing = frontend.tasks.spawn(async move {
@@ -149,11 +149,11 @@ impl CommandReader {
     /// Runs commands until the connection has to close. Returns the error that says why, if there is one.
     async fn run<R: AsyncRead + Unpin>(
         &mut self,
-        input: &mut Input<R>,
+        input: &mut ReadAheadInput<R>,
         writer_ended: &CancellationToken,
     ) -> Option<Reply> {
         let frontend = self.session.frontend.clone();
-        let mut closing = std::pin::pin!(frontend.until_closing());
+        let mut closing = std::pin::pin!(frontend.wait_for_close_signal());
         loop {
             loop {
                 match self.parser.next_command() {
@@ -192,25 +192,26 @@ impl CommandReader {
                 () = writer_ended.cancelled() => return None,
                 read = input.read(self.parser.buffer()) => match read {
                     Ok(()) => {}
-                    Err(InputEnd::Closed) => return None,
-                    Err(InputEnd::Overflowed) => return Some(overflow_error(&frontend)),
+                    Err(InputEndReason::Closed) => return None,
+                    Err(InputEndReason::Overflowed) => return Some(pipeline_overflow_error(&frontend)),
                 },
                 message = self.session.next_published_message() => match message {
                     Ok(message) => self.session.queue_reply(message).await.ok()?,
                     Err(rejection) => return Some(rejection),
                 },
-                last_error = until_client_stalls(&frontend, &caller.user, self.receiving_since) => return last_error,
+                last_error = wait_for_client_stall(&frontend, &caller.user, self.receiving_since) => return last_error,
             }
         }
     }
 
     async fn run_command(&mut self, mut argv: Argv) -> Result<(), Disconnect> {
         let session = &mut self.session;
-        self.pipelined_bytes += charge_command(&session.frontend, &session.caller.user, &mut argv)
-            + COMMAND_OVERHEAD_BYTES;
+        self.pipelined_bytes +=
+            charge_command_memory(&session.frontend, &session.caller.user, &mut argv)
+                + COMMAND_OVERHEAD_BYTES;
         self.command_lease = None;
         let responses = session.outbox.queue_len() * self.reply_estimate.load(Ordering::Relaxed);
-        if self.pipelined_bytes.max(responses) > session.frontend.pipeline_window() {
+        if self.pipelined_bytes.max(responses) > session.frontend.pipeline_bytes_max() {
             session.drain_pipeline().await?;
             self.pipelined_bytes = 0;
         }
@@ -224,7 +225,7 @@ impl CommandReader {
 }
 
 /// Returns the reply to the first pipelined command that was discarded for lack of memory.
-fn overflow_error(frontend: &RedisFrontend) -> Reply {
+fn pipeline_overflow_error(frontend: &RedisFrontend) -> Reply {
     frontend.host.metrics.count_rejected(Limit::RedisPipeline);
     Reply::error(&format!(
         "limit {} is reached: this command and all later ones were not run, and the connection closes. \
@@ -234,8 +235,8 @@ fn overflow_error(frontend: &RedisFrontend) -> Reply {
 }
 
 /// Charges a large command to the request pool until it has run. Returns its size in bytes.
-fn charge_command(frontend: &RedisFrontend, user: &str, argv: &mut Argv) -> usize {
-    let bytes = argv_bytes(argv);
+fn charge_command_memory(frontend: &RedisFrontend, user: &str, argv: &mut Argv) -> usize {
+    let bytes = argv_memory_bytes(argv);
     if SMALL_LEASE_BYTES < bytes
         && let Some(largest) = argv.iter_mut().max_by_key(|word| word.len())
     {
@@ -244,7 +245,7 @@ fn charge_command(frontend: &RedisFrontend, user: &str, argv: &mut Argv) -> usiz
             .buffers
             .requests
             .user_share(user)
-            .charge(bytes);
+            .reserve_without_waiting(bytes);
         *largest = lease.attach_to_bytes(std::mem::take(largest));
     }
     bytes
@@ -280,7 +281,7 @@ async fn reserve_command_memory(
         ));
     }
     if lease
-        .get_or_insert_with(|| pool.charge(0))
+        .get_or_insert_with(|| pool.reserve_without_waiting(0))
         .try_grow_to_cover(parser.buffered_bytes() + queued.small_commands)
     {
         return Ok(true);
@@ -303,7 +304,7 @@ async fn reserve_command_memory(
 
 /// Completes when a client that has held a large lease from the time `since` stalls or sends too slowly. If
 /// others need the memory, returns an error early, before they are rejected. Never completes without `since`.
-async fn until_client_stalls(
+async fn wait_for_client_stall(
     frontend: &RedisFrontend,
     user: &str,
     since: Option<Instant>,
@@ -318,7 +319,7 @@ async fn until_client_stalls(
             sleep(MEMORY_WAIT / 8).await;
         }
     };
-    let max_wait = STALL_TIMEOUT.min(ARRIVAL_TIMEOUT.saturating_sub(since.elapsed()));
+    let max_wait = STALL_TIMEOUT.min(LARGE_FRAME_TIMEOUT.saturating_sub(since.elapsed()));
     timeout(max_wait, contended).await.ok()?;
     frontend
         .host
@@ -363,7 +364,7 @@ async fn write_replies<S: AsyncWrite>(
             let mut is_complete = false;
             while !is_complete {
                 let before = buffer.len();
-                is_complete = encoder.fill(&mut buffer, WRITE_BUFFER_BYTES);
+                is_complete = encoder.encode_next_chunk(&mut buffer, WRITE_BUFFER_BYTES);
                 bytes += buffer.len() - before;
                 reply_estimate.fetch_max(bytes, Ordering::Relaxed);
                 if buffer.len() >= WRITE_BUFFER_BYTES && !writer.send(&mut buffer).await {
@@ -413,7 +414,7 @@ impl<S: AsyncWrite> ReplyWriter<S> {
         // replies to its writes, so do it only if the shortage persists.
         let timed_out = async {
             let since = Instant::now();
-            let _stall = self.stalls.begin();
+            let _stall = self.stalls.begin_stall();
             let mut uncontended_at = since;
             while since.elapsed() < WRITE_TIMEOUT {
                 sleep(MEMORY_WAIT / 8).await;

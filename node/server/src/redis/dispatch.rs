@@ -6,26 +6,26 @@
 use bytes::Bytes;
 use quorate_core::message::Role;
 use quorate_redis::{
-    command::{CommandSpec, Handler, ReplyJoin, ScriptSource, ServerCommand, join},
-    plan::{CommandPlan, check_key},
+    command::{CommandSpec, Handler, ReplyCombiner, ScriptSource, ServerCommand, combine_replies},
+    command_plan::{CommandPlan, check_key_length},
     resp::Reply,
 };
 use quorate_wire::Name;
 
 use super::{
-    command_info,
+    cluster_emulation, command_info,
     info::info,
-    outbox::{Disconnect, PendingReply},
     pubsub::Subscriber,
+    reply_queue::{Disconnect, PendingReply},
     server_commands,
     session::RedisSession,
-    slowlog, topology,
+    slowlog,
     transaction::{WatchState, cross_key_error, not_in_multi_error},
 };
 
 /// Where a command runs.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Nesting {
+pub(super) enum TransactionNesting {
     TopLevel,
     /// Within `EXEC`, where no command may block.
     InTransaction,
@@ -41,7 +41,8 @@ impl RedisSession {
         if let Handler::Exec = command.handler {
             return Box::pin(self.on_exec()).await;
         }
-        self.dispatch(command, argv, Nesting::TopLevel).await
+        self.dispatch(command, argv, TransactionNesting::TopLevel)
+            .await
     }
 
     /// Starts a command. One that needs several requests has finished when this returns.
@@ -49,7 +50,7 @@ impl RedisSession {
         &mut self,
         command: &CommandSpec,
         argv: &[Bytes],
-        nesting: Nesting,
+        nesting: TransactionNesting,
     ) -> Result<PendingReply, Reply> {
         let arguments = &argv[1..];
         // Box the rarer handlers, so that their futures do not inflate every idle connection.
@@ -59,7 +60,7 @@ impl RedisSession {
                 return Box::pin(self.on_eval(command, source, arguments)).await;
             }
             Handler::Pop(pop) => {
-                let may_wait = nesting == Nesting::TopLevel;
+                let may_wait = nesting == TransactionNesting::TopLevel;
                 Box::pin(self.on_blocking_pop(pop, command.name, arguments, may_wait)).await
             }
             Handler::Keyspace(command) => Box::pin(self.on_keyspace(command, arguments)).await,
@@ -77,7 +78,7 @@ impl RedisSession {
         argv: &[Bytes],
     ) -> Result<PendingReply, Reply> {
         let database = self.selected_database().await?;
-        database.check_expiry(command)?;
+        database.reject_persist_if_bucket_ttl(command)?;
         let reply = match database.kind.plan(command, argv)? {
             CommandPlan::Steps(mut steps, joined) if steps.len() == 1 => {
                 let (name, step) = steps.next().expect("there is one step");
@@ -91,11 +92,11 @@ impl RedisSession {
                 return Ok(PendingReply::Single(receiver, joined));
             }
             CommandPlan::Steps(steps, joined) => {
-                let replies = self.run_steps(&database, steps).await;
-                join(
+                let replies = self.run_key_commands(&database, steps).await;
+                combine_replies(
                     replies,
-                    joined.unwrap_or(ReplyJoin::Array),
-                    command.writes(),
+                    joined.unwrap_or(ReplyCombiner::Array),
+                    command.may_write(),
                 )
             }
             CommandPlan::RangeQueries => {
@@ -120,9 +121,9 @@ impl RedisSession {
             let (reply, lease) = keys.run_keyless_script(&self.caller, step).await?;
             return Ok(PendingReply::Leased(reply, lease));
         };
-        check_key(&key)?;
+        check_key_length(&key)?;
         let database = self.selected_database().await?;
-        database.kind.check_whole_values(command.name)?;
+        database.kind.check_plain_value_bucket(command.name)?;
         let receiver = keys.submit(
             &self.caller,
             &database,
@@ -143,14 +144,14 @@ impl RedisSession {
         match command {
             ServerCommand::Auth => self.authenticate(args),
             ServerCommand::Client => server_commands::on_client(&mut self.client, args),
-            ServerCommand::Cluster => topology::on_cluster(frontend, args),
+            ServerCommand::Cluster => cluster_emulation::on_cluster(frontend, args),
             ServerCommand::Command => command_info::on_command(args),
             ServerCommand::Config => server_commands::on_config(args),
             ServerCommand::Discard => self.on_discard(),
             ServerCommand::Echo => Ok(Reply::Bulk(args[0].clone())),
             ServerCommand::Function => server_commands::on_function(args),
             ServerCommand::Hello => self.on_hello(args),
-            ServerCommand::Info => Ok(Reply::text(info(frontend, args))),
+            ServerCommand::Info => Ok(Reply::bulk_text(info(frontend, args))),
             ServerCommand::Memory => self.on_memory_usage(args).await,
             ServerCommand::Multi => self.on_multi(),
             ServerCommand::Object => self.on_object(args).await,
@@ -167,23 +168,23 @@ impl RedisSession {
             ServerCommand::QuorateGet => self.get_siblings(&args[0]).await,
             ServerCommand::QuoratePut => self.causal_put(args).await,
             ServerCommand::Reset => Ok(self.reset()),
-            ServerCommand::Role => Ok(topology::on_role()),
+            ServerCommand::Role => Ok(cluster_emulation::on_role()),
             ServerCommand::Script => {
                 let role = self.principal()?.role;
                 frontend
-                    .scripts()?
+                    .script_cache()?
                     .on_script(&frontend.key_queues, user, role, args)
                     .await
             }
             ServerCommand::Select => self.on_select(&args[0]),
-            ServerCommand::Sentinel => topology::on_sentinel(frontend, args),
+            ServerCommand::Sentinel => cluster_emulation::on_sentinel(frontend, args),
             ServerCommand::SlowLog => slowlog::on_slowlog(frontend, self.principal()?, args).await,
             ServerCommand::Time => server_commands::on_time(frontend),
             ServerCommand::Unwatch => {
                 self.watch = WatchState::Unwatched;
                 Ok(Reply::OK)
             }
-            ServerCommand::Wait => topology::on_wait(frontend, self.client.database, args),
+            ServerCommand::Wait => cluster_emulation::on_wait(frontend, self.client.database, args),
             ServerCommand::Watch => self.on_watch(args).await,
         }
     }

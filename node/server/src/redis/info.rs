@@ -8,8 +8,8 @@ use std::{
 use bytes::Bytes;
 use quorate_gossip::Instant;
 
-use super::frontend::RedisFrontend;
-use crate::{access::Port, host::service_status::ServiceStage, os::process};
+use super::shared_state::RedisFrontend;
+use crate::{access::Port, host::service_status::ServiceStage, os::process_stats};
 
 /// The Redis release that this interface reports. Client libraries choose their commands by this version.
 pub(super) const REDIS_VERSION: &str = "7.2.0";
@@ -18,7 +18,7 @@ pub(super) const REDIS_VERSION: &str = "7.2.0";
 struct InfoText(String);
 
 impl InfoText {
-    fn field(&mut self, name: &str, value: impl Display) {
+    fn write_field(&mut self, name: &str, value: impl Display) {
         let _ = write!(self.0, "{name}:{value}\r\n");
     }
 }
@@ -56,82 +56,87 @@ pub(super) fn info(frontend: &RedisFrontend, names: &[Bytes]) -> String {
 }
 
 fn server_section(frontend: &RedisFrontend, text: &mut InfoText) {
-    let uptime = frontend.host.clock.mono().since(Instant::START).as_secs();
-    text.field("redis_version", REDIS_VERSION);
-    text.field("redis_mode", "standalone");
-    text.field("server_name", "quorate");
-    text.field("quorate_version", env!("CARGO_PKG_VERSION"));
-    text.field("node", &frontend.host.name);
-    text.field("os", std::env::consts::OS);
-    text.field("arch_bits", usize::BITS);
-    text.field("process_id", std::process::id());
-    text.field("run_id", &frontend.stats.run_id);
-    text.field("tcp_port", frontend.readiness.address.bound.port());
-    text.field("uptime_in_seconds", uptime);
-    text.field("uptime_in_days", uptime / 86_400);
+    let uptime = frontend
+        .host
+        .clock
+        .monotonic_now()
+        .since(Instant::START)
+        .as_secs();
+    text.write_field("redis_version", REDIS_VERSION);
+    text.write_field("redis_mode", "standalone");
+    text.write_field("server_name", "quorate");
+    text.write_field("quorate_version", env!("CARGO_PKG_VERSION"));
+    text.write_field("node", &frontend.host.name);
+    text.write_field("os", std::env::consts::OS);
+    text.write_field("arch_bits", usize::BITS);
+    text.write_field("process_id", std::process::id());
+    text.write_field("run_id", &frontend.stats.run_id);
+    text.write_field("tcp_port", frontend.readiness.address.bound.port());
+    text.write_field("uptime_in_seconds", uptime);
+    text.write_field("uptime_in_days", uptime / 86_400);
 }
 
 fn clients_section(frontend: &RedisFrontend, text: &mut InfoText) {
     let most = frontend.host.connections.limits.max_for_port(Port::Redis);
-    text.field(
+    text.write_field(
         "connected_clients",
         frontend.host.connections.authenticated_count(Port::Redis),
     );
-    text.field("maxclients", most);
-    text.field("blocked_clients", frontend.stats.blocked.load(Relaxed));
+    text.write_field("maxclients", most);
+    text.write_field("blocked_clients", frontend.stats.blocked.load(Relaxed));
 }
 
 fn memory_section(frontend: &RedisFrontend, text: &mut InfoText) {
-    if let Some(bytes) = process::resident_memory() {
+    if let Some(bytes) = process_stats::resident_memory() {
         let hundredths = (bytes as u64 * 100) >> 20;
         let human = format!("{}.{:02}M", hundredths / 100, hundredths % 100);
-        text.field("used_memory", bytes);
-        text.field("used_memory_human", human);
-        text.field("used_memory_rss", bytes);
+        text.write_field("used_memory", bytes);
+        text.write_field("used_memory_human", human);
+        text.write_field("used_memory_rss", bytes);
     }
     // The data is on disk, so memory does not limit it, and no key is ever evicted.
-    text.field("maxmemory", 0);
-    text.field("maxmemory_policy", "noeviction");
-    text.field("memory_budget", frontend.host.buffers.budget.total());
+    text.write_field("maxmemory", 0);
+    text.write_field("maxmemory_policy", "noeviction");
+    text.write_field("memory_budget", frontend.host.buffers.budget.total());
 }
 
 fn persistence_section(frontend: &RedisFrontend, text: &mut InfoText) {
     let is_starting = frontend.host.service_status().stage == ServiceStage::Starting;
-    text.field("loading", u8::from(is_starting));
-    text.field("rdb_bgsave_in_progress", 0);
-    text.field("aof_enabled", 1);
-    text.field("aof_rewrite_in_progress", 0);
+    text.write_field("loading", u8::from(is_starting));
+    text.write_field("rdb_bgsave_in_progress", 0);
+    text.write_field("aof_enabled", 1);
+    text.write_field("aof_rewrite_in_progress", 0);
 }
 
 fn stats_section(frontend: &RedisFrontend, text: &mut InfoText) {
     let stats = &frontend.stats;
-    text.field(
+    text.write_field(
         "total_connections_received",
         stats.connections.load(Relaxed),
     );
-    text.field("total_commands_processed", stats.commands.load(Relaxed));
-    text.field("rejected_connections", stats.rejected.load(Relaxed));
-    text.field("evicted_keys", 0);
+    text.write_field("total_commands_processed", stats.commands.load(Relaxed));
+    text.write_field("rejected_connections", stats.rejected.load(Relaxed));
+    text.write_field("evicted_keys", 0);
 }
 
 fn replication_section(frontend: &RedisFrontend, text: &mut InfoText) {
     let service = frontend.host.service_status();
-    text.field("role", "master");
-    text.field("connected_slaves", 0);
-    text.field("ring_epoch", frontend.host.ring_epoch());
-    text.field("ring_members", service.members);
-    text.field("ring_members_reached", service.reachable);
+    text.write_field("role", "master");
+    text.write_field("connected_slaves", 0);
+    text.write_field("ring_epoch", frontend.host.ring_epoch());
+    text.write_field("ring_members", service.members);
+    text.write_field("ring_members_reached", service.reachable);
 }
 
 fn cpu_section(_: &RedisFrontend, text: &mut InfoText) {
-    if let Some((user, system)) = process::cpu_times() {
-        text.field("used_cpu_sys", format!("{:.6}", system.as_secs_f64()));
-        text.field("used_cpu_user", format!("{:.6}", user.as_secs_f64()));
+    if let Some((user, system)) = process_stats::cpu_times() {
+        text.write_field("used_cpu_sys", format!("{:.6}", system.as_secs_f64()));
+        text.write_field("used_cpu_user", format!("{:.6}", user.as_secs_f64()));
     }
 }
 
 fn cluster_section(_: &RedisFrontend, text: &mut InfoText) {
     // With 1, libraries switch to their Redis Cluster client, which lacks databases and multi-key commands.
     // Dedicated cluster clients use `CLUSTER SLOTS` instead of this field.
-    text.field("cluster_enabled", 0);
+    text.write_field("cluster_enabled", 0);
 }

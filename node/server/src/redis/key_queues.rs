@@ -15,8 +15,8 @@ use quorate_core::message::Principal;
 use quorate_redis::{
     Env,
     command::{CommandSpec, Flag, KeyCommand},
+    command_plan::BucketKind,
     key_queue::{KeyQueue, Submission, TIMEOUT_MS, error_reply, run_atomically},
-    plan::BucketKind,
     resp::Reply,
     value::KeyState,
 };
@@ -33,24 +33,24 @@ use tokio::{
 use tokio_util::task::TaskTracker;
 
 use super::{
-    caller::RedisCaller,
-    contention::{AdvisoryLocks, KeyAccess},
-    outbox::{LeasedReplies, into_single_reply},
-    quotas::{LongRunPermit, Quotas, deadline, try_reserve_replies},
+    caller_identity::RedisCaller,
+    contended_key_locks::{AdvisoryLocks, KeyAccess},
+    reply_queue::{RepliesWithMemoryLease, into_single_reply},
+    script_limits::{ScriptLimits, SlowRunPermit, cpu_deadline, try_reserve_reply_memory},
 };
 use crate::{
     host::Host,
-    memory::pool::{ByteLease, Permit, Permits},
-    net::buffers::reject_for_memory,
+    memory::pool::{ByteLease, FairSemaphore, Permit},
+    net::buffer_pools::reject_for_memory,
 };
 
 /// The maximum number of queues that share a task, and so a thread.
 const QUEUES_PER_TASK: usize = 64;
 /// How long one step of a multi-key command waits for memory to read. The wait is long because the command's
 /// other steps usually hold the memory, and a failure would leave the command half done.
-const STEP_MEMORY_WAIT: Duration = Duration::from_secs(30);
+const MULTI_KEY_MEMORY_WAIT: Duration = Duration::from_secs(30);
 /// The pause before a step of a multi-key command retries after a lack of memory.
-const STEP_BACKOFF: Duration = Duration::from_millis(50);
+const MULTI_KEY_RETRY_BACKOFF: Duration = Duration::from_millis(50);
 
 /// A Redis database, and the bucket that stores its keys.
 #[derive(Debug)]
@@ -66,7 +66,7 @@ pub(super) struct Database {
 
 impl Database {
     /// Returns a database that is pinned to the bucket generation `id`, regardless of later swaps.
-    pub(super) fn at_generation(&self, id: u64) -> Self {
+    pub(super) fn pinned_to_generation(&self, id: u64) -> Self {
         Self {
             bucket: generation_name(&self.bucket, id),
             id,
@@ -75,8 +75,8 @@ impl Database {
     }
 
     /// Rejects a command that removes a key's expiry if the bucket has a default time to live.
-    pub(super) fn check_expiry(&self, command: &CommandSpec) -> Result<(), Reply> {
-        if self.ttl_ms.is_some() && command.has(Flag::RemovesTtl) {
+    pub(super) fn reject_persist_if_bucket_ttl(&self, command: &CommandSpec) -> Result<(), Reply> {
+        if self.ttl_ms.is_some() && command.has_flag(Flag::RemovesTtl) {
             let message = format!("bucket {} has a ttl, so every key expires", self.bucket);
             return Err(Reply::error(&message));
         }
@@ -91,7 +91,7 @@ type BucketAndKey = (Arc<str>, Name, u64);
 /// Where the replies to a submission go, and the memory that is counted for them.
 struct ReplySender {
     caller: Arc<RedisCaller>,
-    sender: oneshot::Sender<LeasedReplies>,
+    sender: oneshot::Sender<RepliesWithMemoryLease>,
     lease: ByteLease,
     /// For a step of a multi-key command: the deadline for obtaining memory.
     memory_deadline: Option<Instant>,
@@ -101,7 +101,7 @@ struct ReplySender {
 }
 
 /// A queue that no task drives yet.
-type NewQueue = (BucketAndKey, KeyQueue<ReplySender>);
+type UnstartedQueue = (BucketAndKey, KeyQueue<ReplySender>);
 
 /// Separates the node's errors from its other responses. `None` means that the node has stopped.
 fn into_result(response: Option<Response>) -> Result<Response, ErrorBody> {
@@ -126,10 +126,10 @@ pub(super) struct KeyQueues {
     tasks: TaskTracker,
     /// The name of the bucket behind each Redis database.
     bucket_names: Vec<String>,
-    pub(super) quotas: Quotas,
+    pub(super) quotas: ScriptLimits,
     /// Limits concurrent requests. Redis clients wait for a permit, because they do not retry rejections.
     /// They get a third of the node's request limit, which leaves capacity for the user's other clients.
-    request_permits: Permits,
+    request_permits: FairSemaphore,
     pub(super) contention: AdvisoryLocks,
     inner: Mutex<QueueTable>,
 }
@@ -151,9 +151,9 @@ impl KeyQueues {
     ) -> Self {
         let relay = host.clone();
         Self {
-            request_permits: Permits::new(host.buffers.budget.core_limits().requests_max / 3),
+            request_permits: FairSemaphore::new(host.buffers.budget.core_limits().requests_max / 3),
             contention: AdvisoryLocks::new(move |broadcast| relay.broadcast(broadcast.encode())),
-            quotas: Quotas::new(host.clone()),
+            quotas: ScriptLimits::new(host.clone()),
             host,
             tasks,
             bucket_names,
@@ -165,7 +165,7 @@ impl KeyQueues {
         }
     }
 
-    fn inner(&self) -> MutexGuard<'_, QueueTable> {
+    fn lock_queue_table(&self) -> MutexGuard<'_, QueueTable> {
         self.inner.lock().expect("a panic ends the process")
     }
 
@@ -175,11 +175,12 @@ impl KeyQueues {
         caller: &RedisCaller,
         request: Request,
     ) -> Result<Response, ErrorBody> {
-        let _permit = self.admit(caller).await?;
-        self.send_request_as(&caller.principal(), request).await
+        let _permit = self.acquire_request_permit(caller).await?;
+        self.send_request_as_user(&caller.principal(), request)
+            .await
     }
 
-    async fn admit(&self, caller: &RedisCaller) -> Result<Permit, ErrorBody> {
+    async fn acquire_request_permit(&self, caller: &RedisCaller) -> Result<Permit, ErrorBody> {
         let permit = timeout(
             Duration::from_millis(TIMEOUT_MS.into()),
             self.request_permits.acquire(&caller.user),
@@ -189,7 +190,7 @@ impl KeyQueues {
     }
 
     /// Sends the request of a queue whose oldest submission is `first`.
-    async fn send_for_queue(
+    async fn send_queue_request(
         &self,
         queue_key: &BucketAndKey,
         caller: &RedisCaller,
@@ -215,13 +216,13 @@ impl KeyQueues {
                 }
                 Some(_) | None => return response,
             }
-            sleep(STEP_BACKOFF).await;
+            sleep(MULTI_KEY_RETRY_BACKOFF).await;
         }
     }
 
     /// True if a step may keep waiting for memory: its reply is still needed, and it delays no other user.
     fn may_wait_for_memory(&self, queue_key: &BucketAndKey, step: &ReplySender) -> bool {
-        let inner = self.inner();
+        let inner = self.lock_queue_table();
         let mut later = inner.submissions.get(queue_key).into_iter().flatten();
         step.memory_deadline
             .is_some_and(|until| Instant::now() < until)
@@ -232,17 +233,18 @@ impl KeyQueues {
 
     /// Like [`send_request`](Self::send_request), for a long poll. Takes no permit, because the node limits
     /// waiters itself.
-    pub(super) async fn send_wait_request(
+    pub(super) async fn send_long_poll(
         &self,
         caller: &RedisCaller,
         request: Request,
     ) -> Result<Response, ErrorBody> {
-        self.send_request_as(&caller.principal(), request).await
+        self.send_request_as_user(&caller.principal(), request)
+            .await
     }
 
     /// True if the database is known to keep each key in one record.
     pub(super) fn has_one_record_per_key(&self, number: u32) -> bool {
-        let inner = self.inner();
+        let inner = self.lock_queue_table();
         inner
             .databases
             .get(&number)
@@ -251,12 +253,17 @@ impl KeyQueues {
             })
     }
 
-    async fn send_request_as(
+    async fn send_request_as_user(
         &self,
         user: &Principal,
         request: Request,
     ) -> Result<Response, ErrorBody> {
-        into_result(self.host.reserve_and_submit(request, user).await.ok())
+        into_result(
+            self.host
+                .reserve_memory_and_submit(request, user)
+                .await
+                .ok(),
+        )
     }
 
     /// Queues Redis commands that are applied to one key atomically. The submissions for a key run in
@@ -268,7 +275,7 @@ impl KeyQueues {
         name: Name,
         steps: Vec<KeyCommand>,
         watched: Option<u64>,
-    ) -> oneshot::Receiver<LeasedReplies> {
+    ) -> oneshot::Receiver<RepliesWithMemoryLease> {
         let (receiver, opened) = self.enqueue(caller, database, name, steps, watched, None);
         if let Some(opened) = opened {
             self.tasks
@@ -283,8 +290,8 @@ impl KeyQueues {
         caller: &Arc<RedisCaller>,
         database: &Database,
         steps: impl Iterator<Item = (Name, KeyCommand)>,
-    ) -> Vec<oneshot::Receiver<LeasedReplies>> {
-        let memory_deadline = Some(Instant::now() + STEP_MEMORY_WAIT);
+    ) -> Vec<oneshot::Receiver<RepliesWithMemoryLease>> {
+        let memory_deadline = Some(Instant::now() + MULTI_KEY_MEMORY_WAIT);
         let (receivers, opened): (Vec<_>, Vec<_>) = steps
             .map(|(name, step)| {
                 self.enqueue(caller, database, name, vec![step], None, memory_deadline)
@@ -299,7 +306,7 @@ impl KeyQueues {
         receivers
     }
 
-    async fn run_queues(self: Arc<Self>, group: Vec<NewQueue>, opener: Arc<RedisCaller>) {
+    async fn run_queues(self: Arc<Self>, group: Vec<UnstartedQueue>, opener: Arc<RedisCaller>) {
         let run = |queue| self.clone().run_queue(queue, opener.clone());
         let queues: FuturesUnordered<_> = group.into_iter().map(run).collect();
         queues.count().await;
@@ -314,9 +321,12 @@ impl KeyQueues {
         steps: Vec<KeyCommand>,
         watched: Option<u64>,
         memory_deadline: Option<Instant>,
-    ) -> (oneshot::Receiver<LeasedReplies>, Option<NewQueue>) {
+    ) -> (
+        oneshot::Receiver<RepliesWithMemoryLease>,
+        Option<UnstartedQueue>,
+    ) {
         let (sender, receiver) = oneshot::channel();
-        let lease = caller.reply_pool.charge(0);
+        let lease = caller.reply_pool.reserve_without_waiting(0);
         let job = Submission {
             waiter: ReplySender {
                 caller: caller.clone(),
@@ -335,14 +345,14 @@ impl KeyQueues {
             ..name
         };
         let queue_key = (Arc::from(&*database.bucket), name, database.id);
-        match self.inner().submissions.entry(queue_key) {
+        match self.lock_queue_table().submissions.entry(queue_key) {
             hash_map::Entry::Occupied(mut jobs) => jobs.get_mut().push(job),
             hash_map::Entry::Vacant(vacant) => {
                 let queue_key = vacant.key().clone();
                 let bucket = database.bucket.clone();
                 let queue = KeyQueue::new(bucket, queue_key.1.clone(), database.kind.mode)
-                    .with_reserve(|waiter: &mut ReplySender, bytes| {
-                        try_reserve_replies(&mut waiter.lease, bytes)
+                    .with_memory_reserver(|waiter: &mut ReplySender, bytes| {
+                        try_reserve_reply_memory(&mut waiter.lease, bytes)
                     });
                 vacant.insert(vec![job]);
                 return (receiver, Some((queue_key, queue)));
@@ -357,15 +367,15 @@ impl KeyQueues {
         caller: &RedisCaller,
         step: KeyCommand,
     ) -> Result<(Reply, ByteLease), Reply> {
-        let mut lease = caller.reply_pool.charge(0);
-        let mut slow: Option<LongRunPermit> = None;
+        let mut lease = caller.reply_pool.reserve_without_waiting(0);
+        let mut slow: Option<SlowRunPermit> = None;
         loop {
             let steps = [step.clone()];
             let mut env = Env::new(self.random());
             env.time_ms = self.host.cluster_time_ms();
             let run = move || {
-                env.deadline = Some(deadline(slow.as_ref()));
-                let reserve = |bytes| try_reserve_replies(&mut lease, bytes);
+                env.deadline = Some(cpu_deadline(slow.as_ref()));
+                let reserve = |bytes| try_reserve_reply_memory(&mut lease, bytes);
                 (
                     run_atomically(&steps, &mut KeyState::default(), &mut env, reserve),
                     lease,
@@ -378,7 +388,7 @@ impl KeyQueues {
                 Ok(replies) => return Ok((into_single_reply(replies), lease)),
                 Err(shortage) => {
                     self.quotas
-                        .await_resources(caller, shortage, &mut lease, slow)
+                        .wait_for_thread_or_memory(caller, shortage, &mut lease, slow)
                         .await
                 }
             };
@@ -389,15 +399,15 @@ impl KeyQueues {
     /// Runs the queued Redis commands of one key until none is left.
     async fn run_queue(
         self: Arc<Self>,
-        (queue_key, mut queue): NewQueue,
+        (queue_key, mut queue): UnstartedQueue,
         opener: Arc<RedisCaller>,
     ) {
         let mut env = Env::new(self.random());
         let mut response = None;
-        let mut contender = self
-            .contention
-            .contender(&queue_key.0, &queue_key.1, env.random());
-        let mut slow: Option<LongRunPermit> = None;
+        let mut contender =
+            self.contention
+                .lock_handle_for_key(&queue_key.0, &queue_key.1, env.random());
+        let mut slow: Option<SlowRunPermit> = None;
         while let Some(jobs) = self.take_submissions(&queue_key, response.is_none()) {
             for job in jobs {
                 env.ttl_ms = job.waiter.ttl_ms;
@@ -406,13 +416,13 @@ impl KeyQueues {
             }
             let keys = self.clone();
             // An expensive batch runs on a thread from the quota of the oldest submission's user.
-            let is_heavy = !queue.is_cheap(response.as_ref());
+            let is_heavy = !queue.can_advance_inline(response.as_ref());
             let payer = queue
                 .oldest_waiter()
                 .filter(|_| is_heavy)
                 .map(|first| first.caller.clone());
             let advance = move || {
-                env.deadline = is_heavy.then(|| deadline(slow.as_ref()));
+                env.deadline = is_heavy.then(|| cpu_deadline(slow.as_ref()));
                 env.time_ms = keys.host.cluster_time_ms();
                 (queue.advance(response, &mut env), queue, env, slow)
             };
@@ -432,10 +442,15 @@ impl KeyQueues {
             }
             // The permit for a slow run is valid for one run only.
             let last_permit = slow.take();
-            if let Some((waiter, shortage)) = queue.deferred() {
+            if let Some((waiter, shortage)) = queue.deferred_submission() {
                 match self
                     .quotas
-                    .await_resources(&waiter.caller, shortage, &mut waiter.lease, last_permit)
+                    .wait_for_thread_or_memory(
+                        &waiter.caller,
+                        shortage,
+                        &mut waiter.lease,
+                        last_permit,
+                    )
                     .await
                 {
                     Ok(permit) => slow = permit,
@@ -448,15 +463,15 @@ impl KeyQueues {
             response = match progress.request {
                 Some(mut request) => {
                     if contender
-                        .wait_for_turn(KeyAccess::for_request(&request, queue.conflicts()))
+                        .wait_for_turn(KeyAccess::for_request(&request, queue.conflict_count()))
                         .await
                     {
-                        request = queue.read_again().unwrap_or(request);
+                        request = queue.discard_write_and_reread().unwrap_or(request);
                     }
                     let first = queue.oldest_waiter();
                     let caller = first.map_or(&opener, |first| &first.caller);
                     Some(
-                        self.send_for_queue(&queue_key, caller, first, request)
+                        self.send_queue_request(&queue_key, caller, first, request)
                             .await
                             .unwrap_or_else(Response::Error),
                     )
@@ -473,7 +488,7 @@ impl KeyQueues {
         queue_key: &BucketAndKey,
         is_idle: bool,
     ) -> Option<Vec<Submission<ReplySender>>> {
-        let mut inner = self.inner();
+        let mut inner = self.lock_queue_table();
         let jobs = std::mem::take(inner.submissions.get_mut(queue_key)?);
         if is_idle && jobs.is_empty() {
             inner.submissions.remove(queue_key);
@@ -495,7 +510,7 @@ impl KeyQueues {
         number: u32,
     ) -> Result<Arc<Database>, Reply> {
         let epoch = self.host.ring_epoch();
-        if let Some((valid_in, database)) = self.inner().databases.get(&number)
+        if let Some((valid_in, database)) = self.lock_queue_table().databases.get(&number)
             && *valid_in == epoch
         {
             return Ok(database.clone());
@@ -541,7 +556,7 @@ impl KeyQueues {
             value_bytes_max: info.value_bytes_max as usize,
         });
         let entry = (epoch, database.clone());
-        self.inner().databases.insert(number, entry);
+        self.lock_queue_table().databases.insert(number, entry);
         Ok(database)
     }
 
@@ -551,11 +566,11 @@ impl KeyQueues {
         caller: &RedisCaller,
         database: &Database,
     ) -> Result<u64, Reply> {
-        Ok(self.generation_ids(caller, database).await?[0])
+        Ok(self.bucket_generation_ids(caller, database).await?[0])
     }
 
     /// Returns the id of the bucket's current generation, followed by the ids of its retained generations.
-    pub(super) async fn generation_ids(
+    pub(super) async fn bucket_generation_ids(
         &self,
         caller: &RedisCaller,
         database: &Database,
@@ -594,7 +609,7 @@ impl KeyQueues {
     }
 
     pub(super) fn random(&self) -> u64 {
-        self.inner().env.random()
+        self.lock_queue_table().env.random()
     }
 
     async fn send_bucket_request(
@@ -603,7 +618,7 @@ impl KeyQueues {
         request: BucketRequest,
     ) -> Result<BucketInfo, ErrorBody> {
         let Response::Bucket(bucket) = self
-            .send_request_as(user, request.with_timeout(TIMEOUT_MS))
+            .send_request_as_user(user, request.with_timeout(TIMEOUT_MS))
             .await?
         else {
             return Err(ErrorBody::new(

@@ -4,16 +4,16 @@ use std::{collections::BTreeSet, future::pending, iter, sync::Arc};
 
 use bytes::Bytes;
 use quorate_redis::{
-    command::{CommandSpec, Flag, SubscriptionChange, Topic},
+    command::{CommandSpec, Flag, SubscriptionChange, SubscriptionKind},
     resp::Reply,
 };
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use super::channels::{Channels, Mailbox, QueuedMessage, check_name};
+use super::pubsub_channels::{Channels, Mailbox, QueuedMessage, check_name_length};
 
 /// The maximum number of names per command, because all their confirmations are buffered together.
-const NAMES_MAX: usize = 16 << 10;
+const CHANNELS_PER_COMMAND_MAX: usize = 16 << 10;
 
 /// The subscriptions of one connection. They end when it is dropped.
 pub(super) struct Subscriber {
@@ -53,7 +53,7 @@ impl Subscriber {
     /// Returns the error for a command that a subscribed RESP2 connection may not send: its client could not
     /// tell the reply from a message. RESP3 allows all commands.
     pub(super) fn subscribed_mode_error(&self, command: &CommandSpec) -> Option<Reply> {
-        if !self.is_subscribed() || command.has(Flag::WhileSubscribed) {
+        if !self.is_subscribed() || command.has_flag(Flag::WhileSubscribed) {
             return None;
         }
         let name = command.name;
@@ -70,12 +70,12 @@ impl Subscriber {
             return Err(Reply::wrong_arity("ping"));
         }
         let text = args.first().cloned().unwrap_or_default();
-        Ok(Reply::strings(&["pong".into(), text]))
+        Ok(Reply::bulk_array(&["pong".into(), text]))
     }
 
     /// Returns the token that is cancelled when too many messages are unread. The connection must then close
     /// immediately and drop its pending replies, even in the middle of a write.
-    pub(super) fn overflow_token(&self) -> CancellationToken {
+    pub(super) fn backlog_overflow_signal(&self) -> CancellationToken {
         self.overflowed.clone()
     }
 
@@ -100,8 +100,10 @@ impl Subscriber {
         change: SubscriptionChange,
         args: &[Bytes],
     ) -> Result<Vec<Reply>, Reply> {
-        if args.len() > NAMES_MAX {
-            let message = format!("'{name}' takes at most {NAMES_MAX} names; nothing was applied");
+        if args.len() > CHANNELS_PER_COMMAND_MAX {
+            let message = format!(
+                "'{name}' takes at most {CHANNELS_PER_COMMAND_MAX} names; nothing was applied"
+            );
             return Err(Reply::error(&message));
         }
         let topic = match change {
@@ -115,10 +117,10 @@ impl Subscriber {
         let mut confirmations = Vec::new();
         for channel in &names {
             self.unsubscribe(topic, channel);
-            confirmations.push(self.confirmation(name, topic, Some(channel)));
+            confirmations.push(self.subscription_reply(name, topic, Some(channel)));
         }
         if names.is_empty() {
-            confirmations.push(self.confirmation(name, topic, None));
+            confirmations.push(self.subscription_reply(name, topic, None));
         }
         let mut replies = Vec::new();
         if let Some((_, receiver)) = &mut self.mailbox {
@@ -136,7 +138,11 @@ impl Subscriber {
         let Some((mailbox, _receiver)) = self.mailbox.take() else {
             return;
         };
-        for topic in [Topic::Channel, Topic::Pattern, Topic::Shard] {
+        for topic in [
+            SubscriptionKind::Channel,
+            SubscriptionKind::Pattern,
+            SubscriptionKind::Shard,
+        ] {
             for name in std::mem::take(&mut self.subscriptions[topic as usize]) {
                 self.channels
                     .unsubscribe(&mailbox, &mut self.charged_bytes, topic, &name);
@@ -147,10 +153,12 @@ impl Subscriber {
     fn subscribe(
         &mut self,
         command: &'static str,
-        topic: Topic,
+        topic: SubscriptionKind,
         names: &[Bytes],
     ) -> Result<Vec<Reply>, Reply> {
-        names.iter().try_for_each(|name| check_name(topic, name))?;
+        names
+            .iter()
+            .try_for_each(|name| check_name_length(topic, name))?;
         let new = names
             .iter()
             .filter(|name| !self.subscriptions[topic as usize].contains(*name));
@@ -162,12 +170,12 @@ impl Subscriber {
             .subscribe(&self.user, mailbox, &mut self.charged_bytes, topic, &new)?;
         let confirm = |name: &Bytes| {
             self.subscriptions[topic as usize].extend(new.take(name));
-            self.confirmation(command, topic, Some(name))
+            self.subscription_reply(command, topic, Some(name))
         };
         Ok(names.iter().map(confirm).collect())
     }
 
-    fn unsubscribe(&mut self, topic: Topic, name: &Bytes) {
+    fn unsubscribe(&mut self, topic: SubscriptionKind, name: &Bytes) {
         if let Some((mailbox, _)) = &self.mailbox
             && self.subscriptions[topic as usize].remove(name)
         {
@@ -177,16 +185,21 @@ impl Subscriber {
     }
 
     /// Returns a confirmation with the number of subscriptions. Sharded ones are counted separately.
-    fn confirmation(&self, command: &'static str, topic: Topic, name: Option<&Bytes>) -> Reply {
+    fn subscription_reply(
+        &self,
+        command: &'static str,
+        topic: SubscriptionKind,
+        name: Option<&Bytes>,
+    ) -> Reply {
         let [channels, patterns, shards] = self.subscriptions.each_ref().map(BTreeSet::len);
         let count = match topic {
-            Topic::Channel | Topic::Pattern => channels + patterns,
-            Topic::Shard => shards,
+            SubscriptionKind::Channel | SubscriptionKind::Pattern => channels + patterns,
+            SubscriptionKind::Shard => shards,
         };
         Reply::Push(vec![
             Reply::Bulk(command.into()),
-            Reply::or_nil(name),
-            Reply::count(count),
+            Reply::bulk_or_nil(name),
+            Reply::from_count(count),
         ])
     }
 }

@@ -35,7 +35,7 @@ use crate::{
         service_status::{ServiceStage, ServiceStatus},
     },
     net::{
-        address::OwnAddress,
+        advertised_address::OwnAddress,
         listener::{BACKLOG, accept},
     },
 };
@@ -91,18 +91,22 @@ impl Readiness {
 
     /// Fails with the reason why a client of this database should use another node.
     /// `None` is treated like a database whose bucket does not exist.
-    pub(super) fn check_database(&self, database: Option<u32>) -> Result<(), Reply> {
+    pub(super) fn check_can_serve_database(&self, database: Option<u32>) -> Result<(), Reply> {
         let bucket = database.map(|number| &self.buckets[number as usize]);
         let buckets = bucket.map(std::slice::from_ref).unwrap_or_default();
-        self.check_buckets(self.host.service_status(), buckets)
+        self.check_can_serve_buckets(self.host.service_status(), buckets)
     }
 
     /// Fails with the reason why every client should use another node.
-    pub(super) fn check_any_database(&self) -> Result<(), Reply> {
-        self.check_buckets(self.host.service_status(), &self.buckets)
+    pub(super) fn check_can_serve_any_database(&self) -> Result<(), Reply> {
+        self.check_can_serve_buckets(self.host.service_status(), &self.buckets)
     }
 
-    fn check_buckets(&self, service: ServiceStatus, buckets: &[String]) -> Result<(), Reply> {
+    fn check_can_serve_buckets(
+        &self,
+        service: ServiceStatus,
+        buckets: &[String],
+    ) -> Result<(), Reply> {
         let name = &self.host.name;
         Err(Reply::Error(match service.stage {
             ServiceStage::Starting => {
@@ -143,7 +147,7 @@ impl Readiness {
         let mut was_ready = false;
         loop {
             let service = self.host.service_status();
-            let is_ready = self.check_buckets(service, &self.buckets).is_ok();
+            let is_ready = self.check_can_serve_buckets(service, &self.buckets).is_ok();
             if is_ready != was_ready {
                 let offer = self.address.advertised().filter(|_| is_ready);
                 self.host.advertise_address(ClientProtocol::Redis, offer);

@@ -20,16 +20,16 @@ use quorate_redis::{
 };
 
 use super::{
-    caller::{RedisCaller, client_gone_error},
-    fair_cache::FairCache,
+    caller_identity::{RedisCaller, client_gone_error},
     key_queues::KeyQueues,
-    quotas::FIRST_TIME_SLICE,
+    per_user_lru::FairCache,
+    script_limits::FIRST_TIME_SLICE,
 };
 
 /// The maximum bytes of compiled scripts.
 const CACHE_BYTES: usize = 8 << 20;
 /// The memory of an entry in the cache, in addition to its script.
-const ENTRY_BYTES: usize = 192;
+const CACHE_ENTRY_OVERHEAD_BYTES: usize = 192;
 /// The longest time for a script, and for all slow scripts of one pipeline together. The engine's own limits
 /// stop nearly every script earlier; this one is for work that they cannot count.
 const TIME_MAX: Duration = Duration::from_secs(2);
@@ -54,11 +54,15 @@ impl SlowScriptTime {
     }
 
     /// Returns the step that runs `call`.
-    pub(super) fn script_command(&self, caller: Arc<RedisCaller>, call: ScriptCall) -> KeyCommand {
+    pub(super) fn script_to_key_command(
+        &self,
+        caller: Arc<RedisCaller>,
+        call: ScriptCall,
+    ) -> KeyCommand {
         let spent_ms = self.0.clone();
         // Declare the maximum size, so that a script, which may be expensive, never runs on a request thread.
-        KeyCommand::custom(call.writes(), ARGUMENT_BYTES_MAX, move |entry, env| {
-            if !call.writes() && caller.disconnected.is_cancelled() {
+        KeyCommand::from_closure(call.may_write(), ARGUMENT_BYTES_MAX, move |entry, env| {
+            if !call.may_write() && caller.disconnected.is_cancelled() {
                 return error_reply(&client_gone_error());
             }
             // Roll back through an expired deadline. An error would let the rest of a transaction apply.
@@ -66,7 +70,10 @@ impl SlowScriptTime {
                 env.deadline = Some(Arc::new(ExpiredDeadline));
                 return Reply::Nil;
             }
-            let first_slice = env.deadline.clone().filter(|deadline| !deadline.is_final());
+            let first_slice = env
+                .deadline
+                .clone()
+                .filter(|deadline| !deadline.is_hard_deadline());
             let left =
                 TIME_MAX.saturating_sub(Duration::from_millis(spent_ms.load(Ordering::Relaxed)));
             if left.is_zero() {
@@ -125,13 +132,13 @@ impl Scripts {
         Self(Mutex::new(FairCache::new(CACHE_BYTES)))
     }
 
-    fn cache(&self) -> MutexGuard<'_, ScriptCache> {
+    fn lock_cache(&self) -> MutexGuard<'_, ScriptCache> {
         self.0.lock().expect("a panic ends the process")
     }
 
     fn find_by_sha(&self, user: &str, sha: &[u8]) -> Option<Arc<Script>> {
         let sha = std::str::from_utf8(sha.get(..40).filter(|_| sha.len() == 40)?).ok()?;
-        self.cache().get(user, &sha.to_ascii_lowercase())
+        self.lock_cache().get(user, &sha.to_ascii_lowercase())
     }
 
     async fn get_or_compile(
@@ -146,8 +153,8 @@ impl Scripts {
         }
         let source = source.clone();
         let script = Arc::new(keys.quotas.run_blocking(user, || compile(source)).await?);
-        let bytes = ENTRY_BYTES + script.size();
-        self.cache()
+        let bytes = CACHE_ENTRY_OVERHEAD_BYTES + script.memory_bytes();
+        self.lock_cache()
             .put(user, script.sha().to_owned(), script.clone(), bytes);
         Ok(script)
     }
@@ -180,7 +187,7 @@ impl Scripts {
             script,
             keys: names.to_vec(),
             args: script_args.to_vec(),
-            read_only: !command.writes(),
+            read_only: !command.may_write(),
         })
     }
 
@@ -195,13 +202,13 @@ impl Scripts {
         let is_flush_mode =
             |word: &Bytes| matches!(&word.to_ascii_lowercase()[..], b"sync" | b"async");
         match (&args[0].to_ascii_lowercase()[..], &args[1..]) {
-            (b"load", [source]) => Ok(Reply::text(
+            (b"load", [source]) => Ok(Reply::bulk_text(
                 self.get_or_compile(keys, user, source).await?.sha(),
             )),
             (b"exists", shas @ [_, ..]) => {
                 let known = shas
                     .iter()
-                    .map(|sha| Reply::flag(self.find_by_sha(user, sha).is_some()));
+                    .map(|sha| Reply::from_bool(self.find_by_sha(user, sha).is_some()));
                 Ok(Reply::Array(known.collect()))
             }
             (b"flush", mode @ ([] | [_])) if mode.iter().all(is_flush_mode) => {
@@ -211,9 +218,9 @@ impl Scripts {
                     )));
                 }
                 if role == Role::Admin {
-                    *self.cache() = FairCache::new(CACHE_BYTES);
+                    *self.lock_cache() = FairCache::new(CACHE_BYTES);
                 } else {
-                    self.cache().remove_user(user);
+                    self.lock_cache().remove_user(user);
                 }
                 Ok(Reply::OK)
             }

@@ -1,14 +1,14 @@
-//! Commands about the connection and the server, such as `HELLO`, `CLIENT`, `CONFIG` and `TIME`.
+//! Commands about the connection and the server, such as `HELLO`, `CLIENT`, `CONFIG` and `CLUSTER_TIME`.
 
 use bytes::Bytes;
-use quorate_redis::{clock_unsynced, glob::Glob, resp::Reply};
+use quorate_redis::{clock_unsynced_error, glob::Glob, resp::Reply};
 
-use super::{frontend::RedisFrontend, info::REDIS_VERSION};
+use super::{info::REDIS_VERSION, shared_state::RedisFrontend};
 
 /// The maximum length of a connection's name, in bytes.
-const NAME_BYTES_MAX: usize = 1 << 10;
+const CLIENT_NAME_BYTES_MAX: usize = 1 << 10;
 /// The maximum number of patterns of one `CONFIG GET`.
-const PATTERNS_MAX: usize = 64;
+const CONFIG_GET_PATTERNS_MAX: usize = 64;
 
 /// The id, name, RESP version and selected database of a connection.
 pub(super) struct ClientState {
@@ -30,9 +30,9 @@ impl ClientState {
     }
 
     pub(super) fn set_name(&mut self, name: &[u8]) -> Result<(), Reply> {
-        if name.len() > NAME_BYTES_MAX {
+        if name.len() > CLIENT_NAME_BYTES_MAX {
             return Err(Reply::error(&format!(
-                "a client name must be at most {NAME_BYTES_MAX} bytes"
+                "a client name must be at most {CLIENT_NAME_BYTES_MAX} bytes"
             )));
         }
         if !name.iter().all(u8::is_ascii_graphic) {
@@ -46,7 +46,7 @@ impl ClientState {
 }
 
 /// The settings that `CONFIG GET` reports.
-const SETTINGS: [(&str, &str); 8] = [
+const CONFIG_GET_SETTINGS: [(&str, &str); 8] = [
     ("appendfsync", "always"),
     ("appendonly", "yes"),
     ("databases", "16"),
@@ -59,7 +59,7 @@ const SETTINGS: [(&str, &str); 8] = [
 
 /// Name fragments of the Redis settings that only tune in-memory encodings. `CONFIG SET` accepts and
 /// ignores these settings, since clients cannot observe their effect.
-const ENCODING_SETTINGS: [&str; 5] = [
+const IGNORED_ENCODING_SETTINGS: [&str; 5] = [
     "-listpack-",
     "-ziplist-",
     "-intset-",
@@ -78,15 +78,21 @@ pub(super) fn on_ping(
         [text] => Reply::Bulk(text.clone()),
         _ => return Err(Reply::wrong_arity("ping")),
     };
-    frontend.readiness.check_database(database).map(|()| reply)
+    frontend
+        .readiness
+        .check_can_serve_database(database)
+        .map(|()| reply)
 }
 
-/// Handles `TIME` with the cluster's time: seconds and microseconds.
+/// Handles `CLUSTER_TIME` with the cluster's time: seconds and microseconds.
 pub(super) fn on_time(frontend: &RedisFrontend) -> Result<Reply, Reply> {
-    let now_ms = frontend.host.cluster_time_ms().ok_or_else(clock_unsynced)?;
+    let now_ms = frontend
+        .host
+        .cluster_time_ms()
+        .ok_or_else(clock_unsynced_error)?;
     let parts = [now_ms / 1_000, now_ms % 1_000 * 1_000];
     Ok(Reply::Array(
-        parts.map(|part| Reply::text(part.to_string())).into(),
+        parts.map(|part| Reply::bulk_text(part.to_string())).into(),
     ))
 }
 
@@ -101,14 +107,14 @@ pub(super) fn on_function(args: &[Bytes]) -> Result<Reply, Reply> {
 /// The response to `HELLO`.
 pub(super) fn hello_reply(client: &ClientState) -> Reply {
     let id = i64::try_from(client.id).unwrap_or(i64::MAX);
-    let pair = |name: &str, value| (Reply::text(name), value);
+    let pair = |name: &str, value| (Reply::bulk_text(name), value);
     Reply::Map(vec![
-        pair("server", Reply::text("redis")),
-        pair("version", Reply::text(REDIS_VERSION)),
+        pair("server", Reply::bulk_text("redis")),
+        pair("version", Reply::bulk_text(REDIS_VERSION)),
         pair("proto", Reply::Integer(client.resp_version.into())),
         pair("id", Reply::Integer(id)),
-        pair("mode", Reply::text("standalone")),
-        pair("role", Reply::text("master")),
+        pair("mode", Reply::bulk_text("standalone")),
+        pair("role", Reply::bulk_text("master")),
         pair("modules", Reply::Array(Vec::new())),
     ])
 }
@@ -140,7 +146,7 @@ pub(super) fn on_client(client: &mut ClientState, args: &[Bytes]) -> Result<Repl
             b"on" | b"off" => Ok(Reply::OK),
             _ => Err(Reply::error("syntax error")),
         },
-        (b"info", []) => Ok(Reply::text(described(client))),
+        (b"info", []) => Ok(Reply::bulk_text(described(client))),
         _ => {
             let name = truncate_arg(&args[0]);
             Err(Reply::error(&format!("CLIENT {name} is not supported")))
@@ -150,24 +156,27 @@ pub(super) fn on_client(client: &mut ClientState, args: &[Bytes]) -> Result<Repl
 
 pub(super) fn on_config(args: &[Bytes]) -> Result<Reply, Reply> {
     match (&args[0].to_ascii_lowercase()[..], &args[1..]) {
-        (b"get", patterns) if patterns.len() > PATTERNS_MAX => Err(Reply::error(&format!(
-            "CONFIG GET takes at most {PATTERNS_MAX} patterns"
-        ))),
+        (b"get", patterns) if patterns.len() > CONFIG_GET_PATTERNS_MAX => Err(Reply::error(
+            &format!("CONFIG GET takes at most {CONFIG_GET_PATTERNS_MAX} patterns"),
+        )),
         (b"get", patterns @ [_, ..]) => {
             let globs = patterns
                 .iter()
                 .map(|pattern| Glob::new(&pattern.to_ascii_lowercase()));
             let globs = globs.collect::<Result<Vec<_>, _>>()?;
             let matches = |name: &str| globs.iter().any(|glob| glob.matches(name.as_bytes()));
-            let found = SETTINGS.iter().filter(|(name, _)| matches(name));
-            let pairs = found.map(|(name, value)| (Reply::text(*name), Reply::text(*value)));
+            let found = CONFIG_GET_SETTINGS.iter().filter(|(name, _)| matches(name));
+            let pairs =
+                found.map(|(name, value)| (Reply::bulk_text(*name), Reply::bulk_text(*value)));
             Ok(Reply::Map(pairs.collect()))
         }
         (b"set", [name, value]) => {
             let name = truncate_arg(name).to_lowercase();
             let is_unchanged = |set: &(&str, &str)| set.0 == name && set.1.as_bytes() == value;
-            if SETTINGS.iter().any(is_unchanged)
-                || ENCODING_SETTINGS.iter().any(|part| name.contains(part))
+            if CONFIG_GET_SETTINGS.iter().any(is_unchanged)
+                || IGNORED_ENCODING_SETTINGS
+                    .iter()
+                    .any(|part| name.contains(part))
             {
                 return Ok(Reply::OK);
             }

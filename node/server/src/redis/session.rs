@@ -5,14 +5,16 @@ use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use quorate_core::{
-    cluster::access::{Resource, Right},
+    cluster::authorization::{AccessRight, Resource},
     message::{Principal, Role},
 };
 use quorate_redis::{
-    command::{CommandSpec, Flag, Handler, KeyCommand, ScriptSource, ServerCommand, find},
+    command::{
+        CommandSpec, Flag, Handler, KeyCommand, ScriptSource, ServerCommand, lookup_and_check_arity,
+    },
+    command_plan::{Steps, check_key_length},
     key_queue::error_reply,
-    plan::{Steps, check_key},
-    resp::{Argv, Reply, argv_bytes, deep_copy},
+    resp::{Argv, Reply, argv_memory_bytes, deep_copy},
 };
 use quorate_wire::Name;
 use tokio::{
@@ -23,31 +25,33 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     authorization,
-    caller::{RedisCaller, client_gone_error},
-    frontend::RedisFrontend,
+    caller_identity::{RedisCaller, client_gone_error},
     key_queues::Database,
-    outbox::{Disconnect, LeasedReplies, Outbox, PendingReply, StallCounter, await_single_reply},
     pipeline_order::KeyFootprint,
     pubsub::Subscriber,
+    reply_queue::{
+        Disconnect, Outbox, PendingReply, RepliesWithMemoryLease, StallCounter, await_single_reply,
+    },
     scripts::SlowScriptTime,
     server_commands::{self, ClientState},
+    shared_state::RedisFrontend,
     transaction::{QueuedBytes, Transaction, WatchState},
 };
 use crate::{
     access::{
         ConnectionHandle,
-        transport::{TLS_ADVICE, TLS_REQUIRED_MESSAGE, Transport},
+        plaintext_policy::{TLS_ADVICE, TLS_REQUIRED_MESSAGE, TransportSecurity},
     },
-    config::{REDIS_DATABASES, RedisPipeline},
+    config::{PipelineOrdering, REDIS_DATABASES},
     memory::pool::SMALL_LEASE_BYTES,
-    net::buffers::TINY_RESPONSE_BYTES,
+    net::buffer_pools::TINY_RESPONSE_BYTES,
     observe::audit::{self, AuditEntry},
 };
 
 /// The maximum number of steps of one command that are in progress at a time.
-const CONCURRENT_STEPS_MAX: usize = 256;
+const KEY_COMMANDS_IN_FLIGHT_MAX: usize = 256;
 /// This many concurrent steps of a command need no permit, so every command can make progress.
-const UNMETERED_STEPS: usize = 4;
+const KEY_COMMANDS_WITHOUT_PERMIT: usize = 4;
 /// The memory of a command or step in progress, in addition to its arguments.
 pub(super) const COMMAND_OVERHEAD_BYTES: usize = 1 << 10;
 /// The size limit of a blocking pop's arguments, which may stay in memory indefinitely.
@@ -58,7 +62,7 @@ const COMMAND_TIMEOUT: Duration = Duration::from_mins(1);
 /// The state of one Redis connection.
 pub(super) struct RedisSession {
     pub(super) frontend: Arc<RedisFrontend>,
-    transport: Transport,
+    transport: TransportSecurity,
     pub(super) outbox: Outbox,
     pub(super) stalls: StallCounter,
     /// Cancelled when the node closes all its connections.
@@ -83,19 +87,19 @@ pub(super) struct RedisSession {
     slow_script_time: SlowScriptTime,
 }
 
-fn error(message: &str) -> Reply {
+fn verbatim_error_reply(message: &str) -> Reply {
     Reply::Error(message.to_owned())
 }
 
 fn noauth_error() -> Reply {
-    error("NOAUTH Authentication required.")
+    verbatim_error_reply("NOAUTH Authentication required.")
 }
 
 impl RedisSession {
     pub(super) fn new(
         frontend: Arc<RedisFrontend>,
         handle: Arc<ConnectionHandle>,
-        transport: Transport,
+        transport: TransportSecurity,
         outbox: Outbox,
         stalls: StallCounter,
     ) -> Self {
@@ -146,12 +150,14 @@ impl RedisSession {
 
     /// Checks and runs one Redis command, and queues its reply.
     pub(super) async fn handle_command(&mut self, mut argv: Argv) -> Result<(), Disconnect> {
-        if let Err(rejection) = self.check_subscriptions() {
+        if let Err(rejection) = self.reauthorize_subscriptions() {
             self.queue_reply(rejection).await?;
             return Err(Disconnect);
         }
         self.frontend.stats.count_command();
-        let command = match find(&argv).and_then(|command| self.authorize_command(command, &argv)) {
+        let command = match lookup_and_check_arity(&argv)
+            .and_then(|command| self.authorize_command(command, &argv))
+        {
             Ok(command) => command,
             Err(rejection) => {
                 self.audit_rejection(&argv, &rejection);
@@ -164,7 +170,7 @@ impl RedisSession {
         if let Some(open) = self
             .transaction
             .as_mut()
-            .filter(|_| !command.has(Flag::Immediate))
+            .filter(|_| !command.has_flag(Flag::Immediate))
         {
             let queued = open.push(command, argv, &self.watch, self.frontend.multi);
             open.is_aborted |= queued.is_err();
@@ -182,15 +188,15 @@ impl RedisSession {
             return Ok(());
         }
         if matches!(command.handler, Handler::Pop(_))
-            && argv_bytes(&argv[1..]) <= POP_ARGS_BYTES_MAX
+            && argv_memory_bytes(&argv[1..]) <= POP_ARGS_BYTES_MAX
         {
             argv = deep_copy(&argv);
         }
-        self.await_predecessors(command, &argv).await?;
+        self.await_earlier_commands(command, &argv).await?;
         if self.caller.aborted.is_cancelled() {
             return Err(Disconnect);
         }
-        self.is_read_only = !command.writes() && !matches!(command.handler, Handler::Exec);
+        self.is_read_only = !command.may_write() && !matches!(command.handler, Handler::Exec);
         self.database_role = authorization::required_database_role(command, &argv);
         self.command_start = Instant::now();
         let begun = self.start_command(command, &argv).await;
@@ -207,7 +213,7 @@ impl RedisSession {
 
     /// Fails if the user has lost the right to a subscription. The connection must then close, because its
     /// client would not notice that messages are missing.
-    fn check_subscriptions(&mut self) -> Result<(), Reply> {
+    fn reauthorize_subscriptions(&mut self) -> Result<(), Reply> {
         if !self.subscriber.is_subscribed()
             || !self.access_changes.borrow_and_update().has_changed()
         {
@@ -215,10 +221,10 @@ impl RedisSession {
         }
         self.subscriber
             .subscribed_names()
-            .try_for_each(|name| self.check_channel(name))
+            .try_for_each(|name| self.check_channel_access(name))
     }
 
-    fn check_channel(&self, name: &[u8]) -> Result<(), Reply> {
+    fn check_channel_access(&self, name: &[u8]) -> Result<(), Reply> {
         let user = self.principal()?;
         authorization::check_channel(&self.frontend.host.access_table(), user, Role::Read, name)
             .map_err(|why| error_reply(&why))
@@ -237,21 +243,21 @@ impl RedisSession {
                 }
                 message = self.subscriber.next_message() => return Ok(message),
             }
-            self.check_subscriptions()?;
+            self.reauthorize_subscriptions()?;
         }
     }
 
     /// Fails if the user may not act on this database with `role`.
     pub(super) fn check_database_access(&self, number: u32, role: Role) -> Result<(), Reply> {
         let user = self.principal()?;
-        let right = Right::new(
+        let right = AccessRight::new(
             role,
             Resource::Bucket(self.frontend.key_queues.bucket_name(number)),
         );
         self.frontend
             .host
             .access_table()
-            .check(user, right)
+            .authorize(user, right)
             .map_err(|why| error_reply(&why))
     }
 
@@ -264,7 +270,7 @@ impl RedisSession {
             .await?;
         if let Reply::Array(parts) = &mut reply {
             parts.retain(
-                |part| !matches!(part, Reply::Bulk(name) if self.check_channel(name).is_err()),
+                |part| !matches!(part, Reply::Bulk(name) if self.check_channel_access(name).is_err()),
             );
         }
         Ok(reply)
@@ -277,7 +283,7 @@ impl RedisSession {
     ) -> Result<&'static CommandSpec, Reply> {
         // A transaction must fail as a whole, so its scripts are rejected when they are queued.
         if self.user.is_some() && matches!(command.handler, Handler::Script(_)) {
-            self.frontend.scripts()?;
+            self.frontend.script_cache()?;
         }
         if self.client.resp_version == 2
             && let Some(rejection) = self.subscriber.subscribed_mode_error(command)
@@ -285,7 +291,7 @@ impl RedisSession {
             return Err(rejection);
         }
         match &self.user {
-            _ if command.has(Flag::NoAuth) => Ok(command),
+            _ if command.has_flag(Flag::NoAuth) => Ok(command),
             None => Err(noauth_error()),
             Some(user) => {
                 let bucket = self.frontend.key_queues.bucket_name(self.client.database);
@@ -305,7 +311,7 @@ impl RedisSession {
     fn audit_rejection(&self, argv: &Argv, error: &Reply) {
         if let Reply::Error(why) = error
             && (why.starts_with("NOPERM") || why.starts_with("NOAUTH"))
-            && let Ok(command) = find(argv)
+            && let Ok(command) = lookup_and_check_arity(argv)
         {
             audit::log_rejection(self.user.as_ref(), &command.name.to_uppercase(), why);
         }
@@ -317,20 +323,20 @@ impl RedisSession {
     }
 
     /// Waits for the earlier pipelined commands, if overtaking them could be observed.
-    async fn await_predecessors(
+    async fn await_earlier_commands(
         &mut self,
         command: &CommandSpec,
         argv: &[Bytes],
     ) -> Result<(), Disconnect> {
-        if command.has(Flag::Unordered) {
+        if command.has_flag(Flag::Unordered) {
             return Ok(());
         }
         let database = self.client.database;
         let (key, writes) = match (command.handler, &self.transaction) {
-            (Handler::Key(..), _) => (command.queue_key(argv), command.writes()),
+            (Handler::Key(..), _) => (command.single_queue_key(argv), command.may_write()),
             // Serialize a connection that has run slow scripts, so that it uses one thread at a time.
             _ if !self.slow_script_time.is_zero() => return self.drain_pipeline().await,
-            (Handler::Script(_), _) => (command.queue_key(argv), command.writes()),
+            (Handler::Script(_), _) => (command.single_queue_key(argv), command.may_write()),
             (Handler::Exec, Some(open)) if !open.is_multi_key && open.key.is_some() => {
                 (open.key.as_ref(), true)
             }
@@ -338,7 +344,8 @@ impl RedisSession {
         };
         // In a sorted bucket, each member has its own queue, so sharing a key does not order commands.
         let key = key.filter(|key| {
-            check_key(key).is_ok() && self.frontend.key_queues.has_one_record_per_key(database)
+            check_key_length(key).is_ok()
+                && self.frontend.key_queues.has_one_record_per_key(database)
         });
         let mut footprint = KeyFootprint {
             // Copy the key, so that an idle connection does not keep the command's buffer alive.
@@ -346,8 +353,8 @@ impl RedisSession {
             writes,
         };
         if let Some((running, until)) = &self.in_flight
-            && !self.outbox.has_completed(*until)
-            && self.frontend.pipeline == RedisPipeline::InOrder
+            && !self.outbox.has_completed_replies(*until)
+            && self.frontend.pipeline == PipelineOrdering::InOrder
         {
             match running.try_merge(&footprint) {
                 Some(both) => footprint = both,
@@ -377,7 +384,7 @@ impl RedisSession {
     ) -> Result<(Option<Bytes>, KeyCommand), Reply> {
         let call = self
             .frontend
-            .scripts()?
+            .script_cache()?
             .parse_eval(
                 &self.frontend.key_queues,
                 &self.caller.user,
@@ -389,7 +396,7 @@ impl RedisSession {
         Ok((
             call.keys.first().cloned(),
             self.slow_script_time
-                .script_command(self.caller.clone(), call),
+                .script_to_key_command(self.caller.clone(), call),
         ))
     }
 
@@ -400,7 +407,7 @@ impl RedisSession {
             self.check_database_access(self.client.database, role)?;
         }
         if self.frontend.stop.is_cancelled() {
-            return Err(error("TRYAGAIN the node is stopping"));
+            return Err(verbatim_error_reply("TRYAGAIN the node is stopping"));
         }
         if self.is_read_only && self.caller.disconnected.is_cancelled() {
             return Err(error_reply(&client_gone_error()));
@@ -416,9 +423,13 @@ impl RedisSession {
 
     /// Runs independent steps, a limited number at a time, and returns their replies. It starts no further
     /// step after an error, or when time or memory is used up. The replies then contain an error.
-    pub(super) async fn run_steps(&self, database: &Database, mut steps: Steps<'_>) -> Vec<Reply> {
+    pub(super) async fn run_key_commands(
+        &self,
+        database: &Database,
+        mut steps: Steps<'_>,
+    ) -> Vec<Reply> {
         let mut replies = Vec::new();
-        let mut receivers: VecDeque<oneshot::Receiver<LeasedReplies>> = VecDeque::new();
+        let mut receivers: VecDeque<oneshot::Receiver<RepliesWithMemoryLease>> = VecDeque::new();
         let mut bytes = 0;
         let mut has_failed = false;
         let mut permits = Vec::new();
@@ -430,20 +441,20 @@ impl RedisSession {
             .buffers
             .responses
             .user_share(&self.caller.user)
-            .charge(0);
+            .reserve_without_waiting(0);
         // Start steps in groups, which share messages and syncs, whenever half of the running ones finish.
         let mut refill_at = 0;
         loop {
-            let width = (self.frontend.pipeline_window() / COMMAND_OVERHEAD_BYTES)
-                .min(CONCURRENT_STEPS_MAX);
+            let width = (self.frontend.pipeline_bytes_max() / COMMAND_OVERHEAD_BYTES)
+                .min(KEY_COMMANDS_IN_FLIGHT_MAX);
             if !has_failed && receivers.len() <= refill_at && steps.len() > 0 {
                 let target = width.min(receivers.len() + steps.len());
-                let lacking = target.saturating_sub(UNMETERED_STEPS + permits.len());
+                let lacking = target.saturating_sub(KEY_COMMANDS_WITHOUT_PERMIT + permits.len());
                 permits.extend(
                     (0..lacking).map_while(|_| self.frontend.step_permits.try_acquire().ok()),
                 );
                 let count = target
-                    .min(UNMETERED_STEPS + permits.len())
+                    .min(KEY_COMMANDS_WITHOUT_PERMIT + permits.len())
                     .saturating_sub(receivers.len());
                 let group = steps
                     .by_ref()
@@ -456,7 +467,7 @@ impl RedisSession {
                 ));
                 refill_at = receivers.len() / 2;
             }
-            permits.truncate(receivers.len().saturating_sub(UNMETERED_STEPS));
+            permits.truncate(receivers.len().saturating_sub(KEY_COMMANDS_WITHOUT_PERMIT));
             let Some(oldest) = receivers.pop_front() else {
                 if let Some(Reply::Bulk(last)) = replies
                     .iter_mut()
@@ -471,7 +482,7 @@ impl RedisSession {
             let reply = tokio::select! {
                 biased;
                 reply = await_single_reply(oldest) => reply,
-                () = self.frontend.until_memory_deadlock(&self.caller, holds), if !writes => {
+                () = self.frontend.detect_memory_deadlock(&self.caller, holds), if !writes => {
                     self.frontend.no_memory_error()
                 }
             };
@@ -506,18 +517,20 @@ impl RedisSession {
     }
 
     /// Runs a command without arguments on each of these records, like
-    /// [`run_steps`](Self::run_steps).
-    pub(super) async fn run_on_records(
+    /// [`run_key_commands`](Self::run_key_commands).
+    pub(super) async fn run_command_per_record(
         &self,
         database: &Database,
         command: &CommandSpec,
         records: Vec<Name>,
     ) -> Vec<Reply> {
-        let step = command.step(&[]).expect("the command works on a key");
+        let step = command
+            .to_key_command(&[])
+            .expect("the command works on a key");
         let steps = records
             .into_iter()
             .map(move |record| (record, step.clone()));
-        self.run_steps(database, Box::new(steps)).await
+        self.run_key_commands(database, Box::new(steps)).await
     }
 
     /// Returns the bucket of the selected database.
@@ -552,7 +565,7 @@ impl RedisSession {
         if host.is_ready() || host.is_draining() {
             return Ok(());
         }
-        Err(error(
+        Err(verbatim_error_reply(
             "LOADING the node has just started and is not ready yet",
         ))
     }
@@ -573,8 +586,8 @@ impl RedisSession {
 
     /// Authenticates the client with a bearer token: `AUTH TOKEN`, or `AUTH NAME TOKEN` with any name.
     pub(super) fn authenticate(&mut self, args: &[Bytes]) -> Result<Reply, Reply> {
-        if self.transport == Transport::UntrustedPlaintext {
-            return Err(error(&format!(
+        if self.transport == TransportSecurity::UntrustedPlaintext {
+            return Err(verbatim_error_reply(&format!(
                 "DENIED {TLS_REQUIRED_MESSAGE}; nothing was applied. {TLS_ADVICE}"
             )));
         }
@@ -590,7 +603,9 @@ impl RedisSession {
                 self.frontend
                     .host
                     .audit_rejection(&token, "AUTH", &why.to_string());
-                error("WRONGPASS invalid username-password pair or user is disabled.")
+                verbatim_error_reply(
+                    "WRONGPASS invalid username-password pair or user is disabled.",
+                )
             })?;
         let principal = user.principal.clone();
         // Drop the previous user's subscriptions, which would otherwise survive that user's revocation.
@@ -630,7 +645,7 @@ impl RedisSession {
             version = match &requested[..] {
                 b"2" => 2,
                 b"3" => 3,
-                _ => return Err(error("NOPROTO unsupported protocol version")),
+                _ => return Err(verbatim_error_reply("NOPROTO unsupported protocol version")),
             };
         }
         while let Some(option) = args.next() {
@@ -648,7 +663,7 @@ impl RedisSession {
                            otherwise the HELLO <proto> AUTH <user> <pass> option can be used to \
                            authenticate the client and select the RESP protocol version at the same \
                            time";
-            return Err(error(message));
+            return Err(verbatim_error_reply(message));
         }
         self.client.resp_version = version;
         Ok(server_commands::hello_reply(&self.client))

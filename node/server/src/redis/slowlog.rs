@@ -7,8 +7,8 @@ use quorate_core::message::Principal;
 use quorate_redis::{key_queue::error_reply, resp::Reply};
 use quorate_wire::{MaintenanceReply, MaintenanceRequest, Response, SlowRequest};
 
-use super::frontend::RedisFrontend;
-use crate::view::text::format_value;
+use super::shared_state::RedisFrontend;
+use crate::view::text_formats::format_value;
 
 /// The length of the log, and how much of it `SLOWLOG GET` shows. Both are the defaults of Redis.
 const ENTRIES_MAX: u32 = 128;
@@ -27,7 +27,7 @@ pub(super) async fn on_slowlog(
             .parse()
             .map_err(|_| Reply::error("count should be greater than or equal to -1"))?,
         (b"len", []) => {
-            return Ok(Reply::count(
+            return Ok(Reply::from_count(
                 fetch_slow_requests(frontend, user).await?.len(),
             ));
         }
@@ -44,7 +44,7 @@ pub(super) async fn on_slowlog(
     };
     let requests = fetch_slow_requests(frontend, user).await?;
     Ok(Reply::Array(
-        requests.iter().take(count).map(entry).collect(),
+        requests.iter().take(count).map(entry_reply).collect(),
     ))
 }
 
@@ -60,18 +60,18 @@ async fn fetch_slow_requests(
     };
     let reset_ms = frontend.slowlog_reset_ms.load(Ordering::Relaxed);
     requests.retain(|request| request.ended_ms > reset_ms);
-    requests.sort_by_key(|request| Reverse(id(request)));
+    requests.sort_by_key(|request| Reverse(entry_id(request)));
     Ok(requests)
 }
 
 /// Returns an entry id that increases with time and is the same on all nodes, since tools deduplicate by it.
-const fn id(request: &SlowRequest) -> u64 {
+const fn entry_id(request: &SlowRequest) -> u64 {
     let micros = request.ended_ms.saturating_mul(1_000);
     micros.saturating_add(request.micros % 1_000)
 }
 
 /// Builds a `SLOWLOG` entry. The node and the user take the place of the client's address and name.
-fn entry(request: &SlowRequest) -> Reply {
+fn entry_reply(request: &SlowRequest) -> Reply {
     let number = |number: u64| Reply::Integer(number.try_into().unwrap_or(i64::MAX));
     let mut argv = vec![
         request.op.clone(),
@@ -83,11 +83,11 @@ fn entry(request: &SlowRequest) -> Reply {
     }
     argv.extend(request.error.clone());
     Reply::Array(vec![
-        number(id(request)),
+        number(entry_id(request)),
         number(request.ended_ms / 1_000),
         number(request.micros),
-        Reply::Array(argv.into_iter().map(Reply::text).collect()),
-        Reply::text(&request.node),
-        Reply::text(&request.user),
+        Reply::Array(argv.into_iter().map(Reply::bulk_text).collect()),
+        Reply::bulk_text(&request.node),
+        Reply::bulk_text(&request.user),
     ])
 }

@@ -6,10 +6,10 @@
 use bytes::Bytes;
 use quorate_redis::{
     command::{CommandSpec, Flag, Handler},
-    resp::{Argv, Reply, argv_bytes, deep_copy},
+    resp::{Argv, Reply, argv_memory_bytes, deep_copy},
 };
 
-use crate::{config::RedisMulti, memory::pool::SMALL_LEASE_BYTES};
+use crate::{config::MultiKeyTransactionPolicy, memory::pool::SMALL_LEASE_BYTES};
 
 /// The memory of a queued command and its step, in addition to its arguments.
 const QUEUED_OVERHEAD_BYTES: usize = 256;
@@ -86,31 +86,31 @@ impl Transaction {
         command: &'static CommandSpec,
         argv: Argv,
         watch: &WatchState,
-        setting: RedisMulti,
+        setting: MultiKeyTransactionPolicy,
     ) -> Result<(), Reply> {
-        if command.has(Flag::NoMulti) {
+        if command.has_flag(Flag::NoMulti) {
             return Err(not_in_multi_error(command));
         }
         if let Handler::CrossKey = command.handler {
             return Err(cross_key_error(command));
         }
-        let bytes = argv_bytes(&argv);
+        let bytes = argv_memory_bytes(&argv);
         let argv = if bytes <= SMALL_LEASE_BYTES {
             deep_copy(&argv)
         } else {
             argv
         };
-        let key = command.queue_key(&argv).cloned();
+        let key = command.single_queue_key(&argv).cloned();
         if let WatchState::Key { key: watched, .. } = watch {
             self.key.get_or_insert_with(|| watched.clone());
         }
         self.is_multi_key |= match &key {
             Some(key) => self.key.get_or_insert_with(|| key.clone()) != key,
-            None => !command.has(Flag::NoData),
+            None => !command.has_flag(Flag::NoData),
         };
         match (self.is_multi_key, watch, setting) {
-            (false, ..) | (true, WatchState::Unwatched, RedisMulti::InOrder) => {}
-            (true, WatchState::Unwatched, RedisMulti::Reject) => {
+            (false, ..) | (true, WatchState::Unwatched, MultiKeyTransactionPolicy::InOrder) => {}
+            (true, WatchState::Unwatched, MultiKeyTransactionPolicy::Reject) => {
                 return Err(multi_key_error(
                     "and this transaction has several. If it need not be atomic, set \
                      redis_multi = \"in-order\" in node.toml to run it as an ordered batch",
@@ -132,19 +132,24 @@ impl Transaction {
 
 #[cfg(test)]
 mod tests {
-    use quorate_redis::command::find;
+    use quorate_redis::command::lookup_and_check_arity;
 
     use super::*;
 
     /// Returns whether the commands are a batch, or the first rejection.
-    fn queue(commands: &str, watch: &WatchState, setting: RedisMulti) -> Result<bool, String> {
+    fn queue(
+        commands: &str,
+        watch: &WatchState,
+        setting: MultiKeyTransactionPolicy,
+    ) -> Result<bool, String> {
         let mut transaction = Transaction::default();
         for command in commands.split(", ") {
             let argv: Argv = command
                 .split(' ')
                 .map(|word| word.to_owned().into())
                 .collect();
-            let pushed = transaction.push(find(&argv).unwrap(), argv, watch, setting);
+            let pushed =
+                transaction.push(lookup_and_check_arity(&argv).unwrap(), argv, watch, setting);
             pushed.map_err(|rejection| format!("{rejection:?}"))?;
         }
         Ok(transaction.is_multi_key)
@@ -159,7 +164,10 @@ mod tests {
             bucket_id: 1,
         };
         let atomic = "set a 1, publish c m, eval x 1 a, blpop a 0, mget a, eval x 0";
-        assert_eq!(queue(atomic, &watch, RedisMulti::Reject), Ok(false));
+        assert_eq!(
+            queue(atomic, &watch, MultiKeyTransactionPolicy::Reject),
+            Ok(false)
+        );
         for batch in [
             "set a 1, set b 1",
             "mset a 1 b 1",
@@ -167,19 +175,35 @@ mod tests {
             "get a, dbsize",
             "sunion a",
         ] {
-            let rejection = queue(batch, &WatchState::Unwatched, RedisMulti::Reject).unwrap_err();
+            let rejection = queue(
+                batch,
+                &WatchState::Unwatched,
+                MultiKeyTransactionPolicy::Reject,
+            )
+            .unwrap_err();
             assert!(rejection.contains("redis_multi") && !rejection.contains("CROSSSLOT"));
             assert_eq!(
-                queue(batch, &WatchState::Unwatched, RedisMulti::InOrder),
+                queue(
+                    batch,
+                    &WatchState::Unwatched,
+                    MultiKeyTransactionPolicy::InOrder
+                ),
                 Ok(true)
             );
             assert!(
-                queue(batch, &watch, RedisMulti::InOrder)
+                queue(batch, &watch, MultiKeyTransactionPolicy::InOrder)
                     .unwrap_err()
                     .contains("WATCH")
             );
         }
-        assert!(queue("set b 1", &watch, RedisMulti::InOrder).is_err());
-        assert!(queue("rename a b", &WatchState::Unwatched, RedisMulti::InOrder).is_err());
+        assert!(queue("set b 1", &watch, MultiKeyTransactionPolicy::InOrder).is_err());
+        assert!(
+            queue(
+                "rename a b",
+                &WatchState::Unwatched,
+                MultiKeyTransactionPolicy::InOrder
+            )
+            .is_err()
+        );
     }
 }

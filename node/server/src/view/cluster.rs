@@ -14,7 +14,7 @@ use schemars::JsonSchema;
 use serde::{Serialize, Serializer};
 use serde_json::Value;
 
-use super::{health::conditions, text::rfc3339};
+use super::{health::node_conditions, text_formats::rfc3339};
 
 /// The response to `cluster status`.
 #[derive(Debug, Serialize, JsonSchema)]
@@ -80,7 +80,7 @@ impl<'a> StatusView<'a> {
             upgrade_blocked_by: status.upgrade_blockers().map(|node| &*node.name).collect(),
             nodes: status.nodes.iter().map(NodeView::new).collect(),
             departed: status.departed.iter().map(NodeView::new).collect(),
-            sites: SiteView::all(&status.nodes),
+            sites: SiteView::from_nodes(&status.nodes),
         }
     }
 }
@@ -100,7 +100,7 @@ pub struct SiteView<'a> {
 
 impl<'a> SiteView<'a> {
     /// Returns the sites of these nodes, in the order of their names. Nothing if there is only one.
-    pub fn all(nodes: &'a [NodeStatus]) -> Vec<Self> {
+    pub fn from_nodes(nodes: &'a [NodeStatus]) -> Vec<Self> {
         let mut names: BTreeSet<&str> = nodes.iter().map(|node| node.site.as_str()).collect();
         names.remove("");
         let site = |name: &&'a str| {
@@ -212,7 +212,7 @@ impl<'a> NodeView<'a> {
             id: node.id.as_deref().unwrap_or_default(),
             address: &node.address,
             state: node.state,
-            conditions: conditions(node),
+            conditions: node_conditions(node),
             site: &node.site,
             site_lags: &node.site_lags,
             zone: &node.zone,

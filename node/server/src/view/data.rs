@@ -12,7 +12,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::{Value, value::RawValue};
 
-use super::text::{hex, rfc3339};
+use super::text_formats::{hex, rfc3339};
 
 /// A key: the field `key` if it is UTF-8, else `key_base64`.
 #[derive(Debug, Serialize, JsonSchema)]
@@ -59,11 +59,11 @@ pub struct NameView<'a> {
 impl<'a> NameView<'a> {
     /// Encodes each part in base64 unless it is UTF-8.
     pub fn new(name: &'a Name) -> Self {
-        Self::of(&name.key, &name.sort)
+        Self::from_key_and_sort(&name.key, &name.sort)
     }
 
     /// Creates the view from the parts of a name.
-    pub fn of(key: &'a [u8], sort: &'a [u8]) -> Self {
+    pub fn from_key_and_sort(key: &'a [u8], sort: &'a [u8]) -> Self {
         Self {
             key: KeyView::new(key),
             sort: (!sort.is_empty()).then(|| SortView::new(sort)),
@@ -168,7 +168,7 @@ impl<'a> ConflictsView<'a> {
     }
 
     /// Returns the conflicts of a key. A document is the only version of its key.
-    pub fn of(versions: &'a [Version]) -> Option<Self> {
+    pub fn from_siblings(versions: &'a [Version]) -> Option<Self> {
         Self::new(&versions.first()?.conflicts)
     }
 }
@@ -211,7 +211,7 @@ impl<'a> ReadView<'a> {
             key: BucketKeyView::new(bucket, key),
             found: !got.siblings.is_empty(),
             siblings: VersionView::from_versions(&got.siblings),
-            conflicts: ConflictsView::of(&got.siblings),
+            conflicts: ConflictsView::from_siblings(&got.siblings),
             replicas: Replicas {
                 contacted: got.contacted,
                 responded: got.responded,
@@ -243,7 +243,7 @@ pub struct ItemView<'a> {
 
 impl<'a> ItemView<'a> {
     /// Creates the view of a change in a feed, which looks like a hit in an index.
-    pub fn with_key(item: &'a QueryItem) -> Self {
+    pub fn from_feed_item(item: &'a QueryItem) -> Self {
         Self::new(&QuerySource::Index(String::new()), item)
     }
 
@@ -255,7 +255,7 @@ impl<'a> ItemView<'a> {
             sort: (!is_hit || !item.sort.is_empty()).then(|| SortView::new(&item.sort)),
             context: Context::from_bytes(item.context.clone()).to_text(),
             siblings: VersionView::from_versions(&item.siblings),
-            conflicts: ConflictsView::of(&item.siblings),
+            conflicts: ConflictsView::from_siblings(&item.siblings),
             version: item.version,
         }
     }
@@ -304,7 +304,7 @@ impl<'a> WriteView<'a> {
             hinted: reply.hinted,
             op_id: hex(&reply.op_id),
             siblings: VersionView::from_versions(&reply.siblings),
-            conflicts: ConflictsView::of(&reply.siblings),
+            conflicts: ConflictsView::from_siblings(&reply.siblings),
             version: reply.version,
             value: reply.number.filter(|_| !is_document),
             values_omitted: reply.unread_context.is_some(),
@@ -313,9 +313,9 @@ impl<'a> WriteView<'a> {
 }
 
 /// The version vector of one replica's copy of a key: a counter for each actor.
-type ClockView<'a> = BTreeMap<&'a str, u64>;
+type VersionVectorView<'a> = BTreeMap<&'a str, u64>;
 
-fn clock_view(entries: &[(String, u64)]) -> ClockView<'_> {
+fn version_vector_view(entries: &[(String, u64)]) -> VersionVectorView<'_> {
     let entries = entries.iter().map(|(actor, n)| (actor.as_str(), *n));
     entries.collect()
 }
@@ -328,7 +328,7 @@ struct ReplicaView<'a> {
     versions: Vec<VersionView<'a>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     conflicts: Option<ConflictsView<'a>>,
-    clock: ClockView<'a>,
+    clock: VersionVectorView<'a>,
     #[serde(skip_serializing_if = "Option::is_none")]
     agreement: Option<&'a AgreementReport>,
 }
@@ -340,7 +340,7 @@ struct HintView<'a> {
     versions: Vec<VersionView<'a>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     conflicts: Option<ConflictsView<'a>>,
-    clock: ClockView<'a>,
+    clock: VersionVectorView<'a>,
 }
 
 /// The response to `explain`: where a key lives, and what each replica holds.
@@ -363,16 +363,16 @@ impl<'a> ExplainView<'a> {
             role: "primary",
             state: replica.state.as_str(),
             versions: VersionView::from_versions(&replica.versions),
-            conflicts: ConflictsView::of(&replica.versions),
-            clock: clock_view(&replica.clock),
+            conflicts: ConflictsView::from_siblings(&replica.versions),
+            clock: version_vector_view(&replica.clock),
             agreement: replica.agreement.as_ref(),
         });
         let hints = reply.hints.iter().map(|hint| HintView {
             holder: &hint.holder,
             owner: &hint.owner,
             versions: VersionView::from_versions(&hint.versions),
-            conflicts: ConflictsView::of(&hint.versions),
-            clock: clock_view(&hint.clock),
+            conflicts: ConflictsView::from_siblings(&hint.versions),
+            clock: version_vector_view(&hint.clock),
         });
         Self {
             key: BucketKeyView::new(bucket, key),

@@ -13,7 +13,7 @@ pub fn json(code: ErrorCode, message: &str, details: &Value) -> Value {
 }
 
 /// Returns the optional fields of a node's error.
-pub fn details(body: &ErrorBody) -> Value {
+pub fn error_details_json(body: &ErrorBody) -> Value {
     let mut details = json!({});
     if let Some(limit) = &body.limit {
         details["limit"] = json!(limit);
@@ -38,5 +38,5 @@ pub fn details(body: &ErrorBody) -> Value {
 
 /// Returns the JSON of a node's error.
 pub(crate) fn error_json(body: &ErrorBody) -> Value {
-    json(body.code, &body.message, &details(body))
+    json(body.code, &body.message, &error_details_json(body))
 }

@@ -5,7 +5,7 @@ use std::time::UNIX_EPOCH;
 use quorate_ring::Phase;
 use quorate_wire::{ConditionKind, NodeCondition, NodeStatus, RingStatus, TransferRow};
 
-use super::text::format_size;
+use super::text_formats::format_size;
 
 /// How many days before its expiry a certificate causes a condition.
 const EXPIRY_WARNING_DAYS: u64 = 30;
@@ -13,15 +13,15 @@ const EXPIRY_WARNING_DAYS: u64 = 30;
 pub(crate) const RENEW_ADVICE: &str = "renew it (quorate tls renew)";
 
 /// Returns the conditions of a node. A node of release 0.3.0 reports only the underlying figures.
-pub fn conditions(node: &NodeStatus) -> Vec<NodeCondition> {
+pub fn node_conditions(node: &NodeStatus) -> Vec<NodeCondition> {
     if !node.conditions.is_empty() {
         return node.conditions.clone();
     }
     let name = &node.name;
-    let mut all = Vec::from_iter(node.disk_low.map(|free| disk_full(name, free)));
+    let mut all = Vec::from_iter(node.disk_low.map(|free| disk_full_condition(name, free)));
     if node.certificate_expires != 0 {
         let subject = format!("a certificate of {name}");
-        all.extend(expiry_warning(
+        all.extend(certificate_expiry_warning(
             &subject,
             node.certificate_expires,
             RENEW_ADVICE,
@@ -31,7 +31,7 @@ pub fn conditions(node: &NodeStatus) -> Vec<NodeCondition> {
 }
 
 /// Returns the condition of a node whose `free` bytes are fewer than `disk_free_min`.
-pub(crate) fn disk_full(name: &str, free: u64) -> NodeCondition {
+pub(crate) fn disk_full_condition(name: &str, free: u64) -> NodeCondition {
     // A disk without inodes reports no free bytes.
     let or_inodes = if free == 0 { " (or no inodes)" } else { "" };
     let message = format!(
@@ -44,7 +44,11 @@ pub(crate) fn disk_full(name: &str, free: u64) -> NodeCondition {
 
 /// Returns a warning if a certificate that is valid until `end`, in Unix seconds, expires soon or has
 /// expired.
-pub(crate) fn expiry_warning(subject: &str, end: u64, remedy: &str) -> Option<NodeCondition> {
+pub(crate) fn certificate_expiry_warning(
+    subject: &str,
+    end: u64,
+    remedy: &str,
+) -> Option<NodeCondition> {
     let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
     let (kind, when) = match end.checked_sub(now + 1).map(|left| left / 86_400) {
         None => (ConditionKind::CertificateExpired, "has expired".to_owned()),
@@ -68,19 +72,25 @@ fn matching_node_names(
     (!names.is_empty()).then(|| names.join(", "))
 }
 
-fn has_finished(ring: &RingStatus, row: &TransferRow) -> bool {
+fn node_finished_ring_change(ring: &RingStatus, row: &TransferRow) -> bool {
     ring.state == Phase::Stable && row.adopted && row.clean
 }
 
 /// True if the ring is stable, and all members have adopted it and removed their old copies.
-pub fn is_change_complete(ring: &RingStatus) -> bool {
-    ring.state == Phase::Stable && ring.transfers.iter().all(|row| has_finished(ring, row))
+pub fn is_ring_change_complete(ring: &RingStatus) -> bool {
+    ring.state == Phase::Stable
+        && ring
+            .transfers
+            .iter()
+            .all(|row| node_finished_ring_change(ring, row))
 }
 
 /// Describes each fault that stalls a ring change or its cleanup, with its remedy.
-pub fn stall_reasons(ring: &RingStatus) -> Vec<String> {
+pub fn ring_change_stall_reasons(ring: &RingStatus) -> Vec<String> {
     let mut stalls = Vec::new();
-    if let Some(down) = matching_node_names(ring, |row| !row.up && !has_finished(ring, row)) {
+    if let Some(down) =
+        matching_node_names(ring, |row| !row.up && !node_finished_ring_change(ring, row))
+    {
         let prefix = if ring.state == Phase::Stable {
             "this ring is not confirmed by"
         } else {
@@ -91,7 +101,7 @@ pub fn stall_reasons(ring: &RingStatus) -> Vec<String> {
              it: quorate ring stage remove NODE --dead, then quorate ring plan"
         ));
     }
-    if is_change_complete(ring) {
+    if is_ring_change_complete(ring) {
         return stalls;
     }
     // During the cleanup, any node may have to store a record that a former owner hands off.
@@ -132,12 +142,12 @@ pub fn stall_reasons(ring: &RingStatus) -> Vec<String> {
 }
 
 /// Returns why a ring change has not finished: its stalls, or else the earliest unfinished step.
-pub fn delay_reason(ring: &RingStatus) -> String {
+pub fn ring_change_delay_reason(ring: &RingStatus) -> String {
     let cause = |prefix: &str, matches: fn(&TransferRow) -> bool| {
         matching_node_names(ring, matches).map(|names| format!("{prefix} {names}"))
     };
     let cleans = || cause("old copies are being removed on", |row| !row.clean);
-    Some(stall_reasons(ring).join("; "))
+    Some(ring_change_stall_reasons(ring).join("; "))
         .filter(|stalls| !stalls.is_empty())
         .or_else(|| cause("this step is not confirmed by", |row| !row.adopted))
         .or_else(|| cause("data is moving to", |row| row.done < row.total))
@@ -160,7 +170,7 @@ mod tests {
                 ..TransferRow::default()
             });
             change(&mut rows);
-            delay_reason(&RingStatus {
+            ring_change_delay_reason(&RingStatus {
                 state: Phase::Moving,
                 transfers: rows.to_vec(),
                 ..RingStatus::default()

@@ -8,7 +8,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::Value;
 
-use super::health::stall_reasons;
+use super::health::ring_change_stall_reasons;
 
 /// The response to `ring show`: the replicas of every partition.
 #[derive(Debug, Serialize, JsonSchema)]
@@ -54,7 +54,7 @@ impl<'a> RingView<'a> {
     pub fn new(ring: &'a Ring, state: Phase) -> Self {
         let partitions = (0..ring.partitions().count()).map(|partition| ReplicasView {
             partition,
-            replicas: owner_names(ring, Partition(partition), Placement::ALL),
+            replicas: owner_names(ring, Partition(partition), Placement::ALL_REPLICAS),
         });
         let nodes = ring.members().iter().map(|member| MemberView {
             name: &member.name,
@@ -63,7 +63,10 @@ impl<'a> RingView<'a> {
             zone: &member.zone,
             weight: member.weight,
         });
-        let named = ring.rules().values().filter(|rule| !rule.name.is_empty());
+        let named = ring
+            .placement_rules()
+            .values()
+            .filter(|rule| !rule.name.is_empty());
         Self {
             placements: named
                 .map(|rule| (rule.name.as_str(), &rule.counts))
@@ -104,10 +107,10 @@ impl PartitionView {
     }
 
     /// Creates the view of the partition that contains `token`.
-    pub fn of_token(ring: &Ring, token: Token, placement: Placement) -> Self {
+    pub fn containing_token(ring: &Ring, token: Token, placement: Placement) -> Self {
         Self {
             token: Some(token.to_string()),
-            ..Self::new(ring, ring.partitions().of(token), placement)
+            ..Self::new(ring, ring.partitions().partition_of_token(token), placement)
         }
     }
 }
@@ -136,7 +139,7 @@ pub fn moving_partitions(config: &ClusterConfig, placements: &[Placement]) -> Ve
     let Some(other) = config.write_only_ring() else {
         return Vec::new();
     };
-    let reading = config.read_ring();
+    let reading = config.ring_for_reads();
     let name = |node: &NodeId| {
         let member = config.member(*node);
         member.map_or_else(|| node.to_string(), |member| member.name.clone())
@@ -146,8 +149,8 @@ pub fn moving_partitions(config: &ClusterConfig, placements: &[Placement]) -> Ve
         let mut from = BTreeSet::new();
         let mut to = BTreeSet::new();
         for placement in placements {
-            let here = overlapping_owners(&reading, partition, count, *placement);
-            let there = overlapping_owners(&other, partition, count, *placement);
+            let here = owners_of_token_range(&reading, partition, count, *placement);
+            let there = owners_of_token_range(&other, partition, count, *placement);
             from.extend(here.difference(&there).map(name));
             to.extend(there.difference(&here).map(name));
         }
@@ -165,7 +168,7 @@ pub fn moving_partitions(config: &ClusterConfig, placements: &[Placement]) -> Ve
 
 /// Divides the token space into `count` partitions, and returns the nodes that own any part of
 /// partition number `partition` in `ring`. `ring` itself may have a different number of partitions.
-fn overlapping_owners(
+fn owners_of_token_range(
     ring: &Ring,
     partition: u32,
     count: u32,
@@ -276,14 +279,14 @@ impl<'a> TransfersView<'a> {
             state: status.state,
             note: &status.note,
             transfers: &status.transfers,
-            stalls: stall_reasons(status),
+            stalls: ring_change_stall_reasons(status),
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use quorate_ring::{Member, NodeUuid, Partitions};
+    use quorate_ring::{Member, NodeUuid, PartitionCount};
 
     use super::*;
 
@@ -291,7 +294,7 @@ mod tests {
         let members = names
             .iter()
             .map(|name| Member::new(name, "127.0.0.1:1", "z", 1).unwrap());
-        let partitions = Partitions::new(partitions).unwrap();
+        let partitions = PartitionCount::new(partitions).unwrap();
         Ring::initial(members.collect(), partitions, 1, 1).unwrap()
     }
 
@@ -311,7 +314,7 @@ mod tests {
                 to: vec!["n2".to_owned()],
             }
         );
-        let switched = under_way.switch_reads(uuid);
+        let switched = under_way.switch_reads_to_new_ring(uuid);
         assert_eq!(moving_partitions(&switched, &[Placement::new(1)]), before);
         assert!(
             moving_partitions(&switched.complete_change(uuid), &[Placement::new(1)]).is_empty()
@@ -324,15 +327,16 @@ mod tests {
         let fine = ring(&["n1", "n2"], 128);
         for partition in 0..64 {
             let halves = [2 * partition, 2 * partition + 1];
-            let both = halves.map(|half| overlapping_owners(&fine, half, 128, Placement::new(1)));
+            let both =
+                halves.map(|half| owners_of_token_range(&fine, half, 128, Placement::new(1)));
             let both: BTreeSet<NodeId> = both.into_iter().flatten().collect();
             assert_eq!(
-                overlapping_owners(&fine, partition, 64, Placement::new(1)),
+                owners_of_token_range(&fine, partition, 64, Placement::new(1)),
                 both
             );
             assert_eq!(
-                overlapping_owners(&coarse, 2 * partition + 1, 128, Placement::new(1)),
-                overlapping_owners(&coarse, partition, 64, Placement::new(1))
+                owners_of_token_range(&coarse, 2 * partition + 1, 128, Placement::new(1)),
+                owners_of_token_range(&coarse, partition, 64, Placement::new(1))
             );
         }
     }

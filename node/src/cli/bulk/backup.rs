@@ -3,14 +3,14 @@
 //! The command reads every key as an ordinary client does. A backup therefore contains every write that was
 //! acknowledged before it began, but it is not a point-in-time snapshot.
 
-mod access;
+mod access_rules;
 mod changed_keys;
 mod encryption;
 mod folder;
+mod key_selection;
 mod manifest;
 mod read;
 mod restore;
-mod selection;
 mod totals;
 mod write;
 
@@ -31,13 +31,13 @@ use std::{
 use bytes::Bytes;
 use quorate_client::{Client, raw};
 use quorate_ring::Token;
-use quorate_server::view::text::{format_size, rfc3339};
+use quorate_server::view::text_formats::{format_size, rfc3339};
 use quorate_wire::{ErrorCode, Mode};
 use tokio::{sync::mpsc, task::spawn_blocking};
 
 use self::{
     encryption::{BackupKeys, RecipientArgs},
-    folder::Folder,
+    folder::BackupFolder,
     manifest::{BaseBackupRef, BucketBackup, Manifest, ResumePoint},
     read::{BackupChain, BackupCorruption, ChainArgs, StoredRecord},
     totals::BackupTotals,
@@ -45,15 +45,15 @@ use self::{
 };
 use super::{
     progress::ProgressTask,
-    record::{BucketScan, ValuePage, bucket_id, check_same_bucket},
-    tally::BulkTally,
+    progress_counters::BulkTally,
+    record::{BucketScan, ValuePage, bucket_id, check_bucket_not_dropped},
 };
 use crate::cli::{
-    examples::examples,
     failure::Failure,
+    help_examples::examples,
     terminal::{
-        output::{Out, note},
-        quoting::{program, show_key},
+        output::{Out, print_note},
+        quoting::{program_path, show_key},
         table::{
             Column::{Left, Right},
             table,
@@ -112,16 +112,16 @@ enum BackupCommand {
 
 impl BackupArgs {
     /// Whether the command needs no cluster.
-    pub(crate) const fn is_local(&self) -> bool {
+    pub(crate) const fn needs_no_cluster(&self) -> bool {
         self.look.is_some()
     }
 
     /// Runs `backup verify` or `backup show`, which need no cluster.
-    pub(crate) fn inspect(&self, out: &mut Out) -> Result<u8, Failure> {
+    pub(crate) fn run_verify_or_show(&self, out: &mut Out) -> Result<u8, Failure> {
         match &self.look {
             Some(BackupCommand::Verify { target, chain }) => verify(&chain.open(target)?, out),
             Some(BackupCommand::Show { target, chain }) => {
-                show(&chain.folder(target)?, out).map(|()| 0)
+                show_manifest(&chain.open_folder(target)?, out).map(|()| 0)
             }
             None => Ok(0),
         }
@@ -135,7 +135,7 @@ impl BackupArgs {
         out: &mut Out,
     ) -> Result<u8, Failure> {
         let Some(target) = &self.target else {
-            return self.inspect(out);
+            return self.run_verify_or_show(out);
         };
         let began = Instant::now();
         let keys = Arc::new(BackupKeys::from_args(
@@ -147,7 +147,7 @@ impl BackupArgs {
                 "--identity only decrypts; add --recipient, so that this backup is encrypted too",
             ));
         }
-        let (folder, _lock) = Folder::create(target, &keys)?;
+        let (folder, _lock) = BackupFolder::create(target, &keys)?;
         let manifest = match Manifest::read_unfinished(&folder)? {
             _ if Manifest::exists(&folder)? => {
                 let message = format!(
@@ -160,12 +160,16 @@ impl BackupArgs {
             None => self.new_manifest(client, &folder).await?,
         };
         let bases = [self.since.as_slice(), self.chain.base.as_slice()].concat();
-        let base_chain = BackupChain::open_bases(&folder, &manifest, &bases)?;
+        let base_chain = BackupChain::open_base_backups(&folder, &manifest, &bases)?;
         if let Some(base_chain) = &base_chain {
             for (folder, manifest) in &base_chain.layers {
-                read::check_reusable(folder, manifest, "make a full backup, without --since")?;
+                read::check_usable_as_base(
+                    folder,
+                    manifest,
+                    "make a full backup, without --since",
+                )?;
                 if keys.encrypts() && !folder.is_encrypted() {
-                    note(&format!(
+                    print_note(&format!(
                         "warning: the base backup {} is not encrypted, so all unchanged keys remain \
                          readable there. To encrypt everything, make a full backup, without --since",
                         folder.name()
@@ -173,12 +177,12 @@ impl BackupArgs {
                 }
             }
         }
-        read::check_reusable(
+        read::check_usable_as_base(
             &folder,
             &manifest,
             "start the backup again in a new directory",
         )?;
-        manifest.store(&folder)?;
+        manifest.save_unfinished(&folder)?;
         warn_of_hints(client).await?;
         let advice = if keys.encrypts() && !keys.decrypts() {
             "run the same command with --identity FILE to resume the backup"
@@ -187,11 +191,11 @@ impl BackupArgs {
         };
         let interrupted = tokio::spawn(async move {
             if tokio::signal::ctrl_c().await.is_ok() {
-                note(&format!("\ninterrupted; {advice}"));
+                print_note(&format!("\ninterrupted; {advice}"));
                 exit(130);
             }
         });
-        let copied = copy(client, manifest, folder, base_chain, retry_for).await;
+        let copied = copy_buckets(client, manifest, folder, base_chain, retry_for).await;
         interrupted.abort();
         let manifest = copied.map_err(|mut failure| {
             failure.advice = Some(advice.to_owned());
@@ -206,11 +210,15 @@ impl BackupArgs {
                 format!("the backup is finished without bucket {name}, which was dropped");
             return Err(Failure::new(ErrorCode::UnknownBucket, message));
         }
-        report(&manifest, began, target.display(), out)
+        print_summary(&manifest, began, target.display(), out)
     }
 
     /// Creates the manifest of a new backup.
-    async fn new_manifest(&self, client: &Client, folder: &Folder) -> Result<Manifest, Failure> {
+    async fn new_manifest(
+        &self,
+        client: &Client,
+        folder: &BackupFolder,
+    ) -> Result<Manifest, Failure> {
         let existing = client.admin().buckets().await?;
         let mut chosen: Vec<String> = existing.into_iter().map(|bucket| bucket.name).collect();
         if let Some(name) = self.bucket.iter().find(|name| !chosen.contains(name)) {
@@ -221,16 +229,17 @@ impl BackupArgs {
         chosen.sort_unstable();
         let seed = raw::ring(client).await?.ring.seed();
         let id = client.op_id().to_string();
-        let mut manifest = Manifest::new(id, Manifest::cluster_of(client), seed, now());
+        let mut manifest =
+            Manifest::new(id, Manifest::cluster_id_text(client), seed, now_rfc3339());
         manifest.selected_buckets = chosen;
         manifest.recipients = folder.keys.recipients();
         if let Some(since) = &self.since {
-            let base_chain = Folder::open(since, &folder.keys)?;
-            if Manifest::open(&base_chain)?.cluster != manifest.cluster {
-                let message = format!("{} is a backup of another cluster", base_chain.name());
+            let base = BackupFolder::open(since, &folder.keys)?;
+            if Manifest::open(&base)?.cluster != manifest.cluster {
+                let message = format!("{} is a backup of another cluster", base.name());
                 return Err(Failure::usage(message));
             }
-            manifest.since = Some(BaseBackupRef::new(folder, &base_chain)?);
+            manifest.since = Some(BaseBackupRef::new(folder, &base)?);
         }
         Ok(manifest)
     }
@@ -240,7 +249,7 @@ impl BackupArgs {
     fn check_resumable(
         &self,
         client: &Client,
-        folder: &Folder,
+        folder: &BackupFolder,
         manifest: Manifest,
     ) -> Result<Manifest, Failure> {
         if manifest.recipients != folder.keys.recipients() {
@@ -254,9 +263,9 @@ impl BackupArgs {
         buckets.sort_unstable();
         buckets.dedup();
         let since = self.since.as_ref();
-        let since =
-            since.map(|since| BaseBackupRef::new(folder, &Folder::open(since, &folder.keys)?));
-        let other = if manifest.cluster != Manifest::cluster_of(client) {
+        let since = since
+            .map(|since| BaseBackupRef::new(folder, &BackupFolder::open(since, &folder.keys)?));
+        let other = if manifest.cluster != Manifest::cluster_id_text(client) {
             "belongs to another cluster".to_owned()
         } else if !buckets.is_empty() && buckets != manifest.selected_buckets {
             format!(
@@ -269,7 +278,7 @@ impl BackupArgs {
         {
             "was started with a different --since, or without that option".to_owned()
         } else {
-            note(&format!(
+            print_note(&format!(
                 "resuming the backup that started at {}",
                 manifest.began
             ));
@@ -279,16 +288,16 @@ impl BackupArgs {
             "the interrupted backup in {0} {other}. Run `{1} backup {0}` to finish it, or choose \
              a new directory for a new backup",
             folder.name(),
-            program()
+            program_path()
         )))
     }
 }
 
 /// Copies the chosen buckets, and finishes the backup.
-async fn copy(
+async fn copy_buckets(
     client: &Client,
     mut manifest: Manifest,
-    folder: Folder,
+    folder: BackupFolder,
     base_chain: Option<BackupChain>,
     retry_for: Option<Duration>,
 ) -> Result<Manifest, Failure> {
@@ -314,7 +323,7 @@ async fn copy(
             progress_start: (at as u64) << 32,
             retry_for,
         };
-        match Box::pin(job.run_to_completion(client, manifest.clone(), &tally, &position)).await {
+        match Box::pin(job.copy_unless_dropped(client, manifest.clone(), &tally, &position)).await {
             Ok(now) => manifest = now,
             Err(failure) => {
                 copied = Err(failure);
@@ -324,16 +333,16 @@ async fn copy(
     }
     progress.end().await;
     copied?;
-    manifest.access = access::fetch(client, retry_for).await?;
-    manifest.ended = Some(now());
-    manifest.finish(&folder)?;
+    manifest.access = access_rules::fetch(client, retry_for).await?;
+    manifest.ended = Some(now_rfc3339());
+    manifest.save_finished(&folder)?;
     Ok(manifest)
 }
 
 /// The task of copying one bucket.
 #[derive(Clone)]
 struct BucketCopy {
-    folder: Arc<Folder>,
+    folder: Arc<BackupFolder>,
     base_chain: Arc<Option<BackupChain>>,
     name: String,
     /// The position of the progress bar when the copy of this bucket begins. Each bucket takes 2^32 steps.
@@ -344,7 +353,7 @@ struct BucketCopy {
 impl BucketCopy {
     /// Copies the bucket into the backup. If a user drops the bucket meanwhile, removes its files from
     /// the backup. If the bucket was also created again, copies the new bucket from the beginning.
-    async fn run_to_completion(
+    async fn copy_unless_dropped(
         self,
         client: &Client,
         mut manifest: Manifest,
@@ -361,7 +370,7 @@ impl BucketCopy {
                 ended => return ended.map(|()| manifest),
             }
             let name = &self.name;
-            manifest.remove(&self.folder, name)?;
+            manifest.remove_bucket(&self.folder, name)?;
             if !client
                 .admin()
                 .buckets()
@@ -369,13 +378,13 @@ impl BucketCopy {
                 .iter()
                 .any(|bucket| bucket.name == *name)
             {
-                note(&format!(
+                print_note(&format!(
                     "bucket {name} was dropped during the backup and is left out"
                 ));
                 manifest.selected_buckets.retain(|chosen| chosen != name);
                 return Ok(manifest);
             }
-            note(&format!(
+            print_note(&format!(
                 "bucket {name} was swapped or recreated during the backup; copying it again"
             ));
         }
@@ -402,7 +411,7 @@ impl BucketCopy {
                 }
                 let cursor = match &changed {
                     Some((_, cursor)) => Some(cursor.clone()),
-                    None => changed_keys::cursor_now(client, &settings).await,
+                    None => changed_keys::current_feed_cursor(client, &settings).await,
                 };
                 manifest.buckets.push(BucketBackup {
                     feed_cursor: cursor.map(|cursor| cursor.to_text()),
@@ -420,36 +429,42 @@ impl BucketCopy {
         let base = self
             .base_chain
             .iter()
-            .find_map(|chain| chain.layers_of(&name).next());
-        if base.is_some_and(|(_, base, _)| base.key_order(&name) != manifest.key_order(&name)) {
+            .find_map(|chain| chain.backups_of_bucket(&name).next());
+        if base.is_some_and(|(_, base, _)| {
+            base.key_order_settings(&name) != manifest.key_order_settings(&name)
+        }) {
             self.base_chain = Arc::new(None);
         }
         let base_chain = self.base_chain.clone();
         let (sender, pages) = mpsc::channel(QUEUED_PAGES_MAX);
         let before = manifest.clone();
         // Compress and write in another thread, so that the reads do not wait.
-        let writing = spawn_blocking(move || self.write(before, pages));
+        let writing = spawn_blocking(move || self.write_bucket_files(before, pages));
         // The change feed reports each change only once, so read from a majority to avoid a stale value.
         let r = (bucket.feed_ms > 0 && bucket.mode != Mode::Strong)
             .then(|| bucket.r.max(bucket.n / 2 + 1));
         let settings = bucket.clone();
-        let mut source =
-            BucketScan::new(client, &settings, seed, r, retry_for, cursor, tally)?.paced();
+        let mut source = BucketScan::new(client, &settings, seed, r, retry_for, cursor, tally)?
+            .with_throttling();
         if let Some(chain) = &*base_chain {
-            source = source.skip_unchanged(Box::new(chain.summary_lookup(&name)));
+            source = source.skip_unchanged(Box::new(chain.value_digest_lookup(&name)));
             if let Some((changed, _)) = changed {
-                let listing =
-                    changed_keys::listing(chain, &settings, bucket_id(&settings)?, changed);
+                let listing = changed_keys::merge_with_base_keys(
+                    chain,
+                    &settings,
+                    bucket_id(&settings)?,
+                    changed,
+                );
                 source = source.with_known_keys(Box::new(listing));
             }
         }
         let reading = async move {
             while let Some(page) = source.next().await? {
                 if page.cursor.is_none() {
-                    check_same_bucket(client, &bucket).await?;
+                    check_bucket_not_dropped(client, &bucket).await?;
                 }
                 if let Some((key, _)) = page.summaries.last() {
-                    let token = Token::of(seed, &bucket.name, &key.key).get();
+                    let token = Token::for_key(seed, &bucket.name, &key.key).get();
                     position.store(begins + (token >> 32), Ordering::Relaxed);
                 }
                 if sender.send(page).await.is_err() {
@@ -470,18 +485,18 @@ impl BucketCopy {
             .is_err_and(|failure| failure.code == ErrorCode::InvalidArgument)
         {
             // The listing cursor may have been rejected because the bucket was dropped and recreated.
-            check_same_bucket(client, &settings).await?;
+            check_bucket_not_dropped(client, &settings).await?;
         }
         read
     }
 
-    fn write(
+    fn write_bucket_files(
         self,
         mut manifest: Manifest,
         mut pages: mpsc::Receiver<ValuePage>,
     ) -> Result<Manifest, Failure> {
         let name = &self.name;
-        let base_chain = self
+        let base_entries = self
             .base_chain
             .iter()
             .flat_map(|chain| chain.index_entries(name));
@@ -489,7 +504,7 @@ impl BucketCopy {
             &self.folder,
             &mut manifest,
             (*self.base_chain).as_ref(),
-            base_chain,
+            base_entries,
         );
         while let Some(page) = pages.blocking_recv() {
             writer.append_page(page)?;
@@ -499,7 +514,7 @@ impl BucketCopy {
     }
 }
 
-fn now() -> String {
+fn now_rfc3339() -> String {
     let since = SystemTime::now().duration_since(UNIX_EPOCH);
     rfc3339(since.map_or(0, |since| u64::try_from(since.as_millis()).unwrap_or(0)))
 }
@@ -510,17 +525,17 @@ async fn warn_of_hints(client: &Client) -> Result<(), Failure> {
     let status = client.admin().status().await?;
     let hints: u64 = status.nodes.iter().map(|node| node.hints_held).sum();
     if hints != 0 {
-        note(&format!(
+        print_note(&format!(
             "{hints} hints have not been delivered yet, so the backup may miss keys that were \
              written while all their replicas were down. Run `{} cluster wait-converged` to wait \
              for hinted handoff",
-            program()
+            program_path()
         ));
     }
     Ok(())
 }
 
-fn report(
+fn print_summary(
     manifest: &Manifest,
     began: Instant,
     target: impl Display,
@@ -534,7 +549,7 @@ fn report(
         totals.add_unreadable(part, |_| true);
     }
     let exit = totals.exit_code();
-    out.print(totals.json(began), || {
+    out.print(totals.to_json(began), || {
         let state = if exit == 0 { "ok" } else { "incomplete" };
         let mut lines = vec![format!(
             "{state}  {} keys of {} buckets, {}, in {:.1} s",
@@ -543,7 +558,7 @@ fn report(
             format_size(totals.bytes),
             began.elapsed().as_secs_f64()
         )];
-        lines.extend(totals.lines());
+        lines.extend(totals.corruption_report_lines());
         lines.push(format!(
             "the backup started at {}, and may lack later writes",
             manifest.began
@@ -555,7 +570,7 @@ fn report(
         };
         lines.push(format!(
             "run `{} backup verify {target}{identity}` to check the entire backup",
-            program()
+            program_path()
         ));
         lines
     })?;
@@ -565,13 +580,13 @@ fn report(
 fn verify(chain: &BackupChain, out: &mut Out) -> Result<u8, Failure> {
     let began = Instant::now();
     let mut totals = BackupTotals::default();
-    for part in &chain.newest().buckets {
+    for part in &chain.newest_manifest().buckets {
         let bucket = &part.settings.name;
         let corruption = RefCell::new(BackupCorruption::default());
         for ((_, key), found) in chain.records(bucket, &corruption) {
             match found {
                 StoredRecord::Intact(record) if record.siblings.is_empty() => {}
-                StoredRecord::Intact(record) => totals.count(&record),
+                StoredRecord::Intact(record) => totals.count_record(&record),
                 StoredRecord::Corrupt => totals.count_corrupt(bucket, key),
             }
         }
@@ -579,7 +594,7 @@ fn verify(chain: &BackupChain, out: &mut Out) -> Result<u8, Failure> {
         totals.add_unreadable(part, |_| true);
     }
     let exit = totals.exit_code();
-    out.print(totals.json(began), || {
+    out.print(totals.to_json(began), || {
         let state = if exit == 0 { "ok" } else { "corrupt" };
         let mut lines = vec![format!(
             "{state}  {} keys with {} values can be read, {}",
@@ -587,13 +602,13 @@ fn verify(chain: &BackupChain, out: &mut Out) -> Result<u8, Failure> {
             totals.siblings,
             format_size(totals.bytes)
         )];
-        lines.extend(totals.lines());
+        lines.extend(totals.corruption_report_lines());
         lines
     })?;
     Ok(exit)
 }
 
-fn show(folder: &Folder, out: &mut Out) -> Result<(), Failure> {
+fn show_manifest(folder: &BackupFolder, out: &mut Out) -> Result<(), Failure> {
     let manifest = Manifest::open(folder)?;
     let json = serde_json::to_value(&manifest).unwrap_or_default();
     out.print(json, || {
@@ -619,7 +634,7 @@ fn show(folder: &Folder, out: &mut Out) -> Result<(), Failure> {
                 format!(
                     "{} grants, {} revocations",
                     rules.grants.len(),
-                    access::revoked_subjects(rules).count()
+                    access_rules::revoked_subjects(rules).count()
                 )
             },
         ));

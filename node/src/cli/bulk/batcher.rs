@@ -22,7 +22,7 @@ const BATCH_KEYS_MAX: usize = 512;
 /// Batches shrink if they take longer than this, so that a slow cluster responds within the timeout.
 const BATCH_TIME_TARGET: Duration = Duration::from_secs(1);
 /// The worst-case response size of a batch of gets, in which every value has the bucket's maximum size.
-const READ_BYTES: usize = 64 << 20;
+const GET_BATCH_BYTES_MAX: usize = 64 << 20;
 
 /// The batchers of one bucket. Tasks must not submit concurrent requests for the same key.
 #[derive(Clone, Debug)]
@@ -35,7 +35,7 @@ pub(crate) struct Batchers {
 impl Batchers {
     /// Starts the background tasks, which exit when the last clone is dropped.
     pub(super) fn start(bucket: &BucketInfo) -> Self {
-        let gets_max = READ_BYTES / bucket.value_bytes_max.max(1) as usize;
+        let gets_max = GET_BATCH_BYTES_MAX / bucket.value_bytes_max.max(1) as usize;
         Self {
             gets: Batcher::start(raw::get_many, 1, gets_max.min(BATCH_KEYS_MAX)),
             puts: Batcher::start(raw::write_many, WRITE_BATCHES_MAX, BATCH_KEYS_MAX),

@@ -14,13 +14,13 @@ use serde::Serialize;
 use serde_json::value::RawValue;
 
 use super::{
-    record::{BucketScan, BulkRecord, check_same_bucket},
-    tally::BulkTally,
+    progress_counters::BulkTally,
+    record::{BucketScan, BulkRecord, check_bucket_not_dropped},
 };
 use crate::cli::{
     failure::Failure,
     terminal::{
-        output::{Out, note},
+        output::{Out, print_note},
         quoting::show_key,
     },
 };
@@ -90,7 +90,7 @@ impl ExportArgs {
             Bytes::new(),
             &tally,
         )?;
-        out.begin_items();
+        out.begin_item_stream();
         while let Some(page) = pages.next().await? {
             if let Some((_, failure)) = page.corrupt.into_iter().next() {
                 return Err(failure);
@@ -99,18 +99,20 @@ impl ExportArgs {
                 match self.format {
                     ExportFormat::Jsonl => {
                         let line = record.to_line();
-                        out.item_bytes(&line, || serde_json::from_slice::<&RawValue>(&line).ok())?;
+                        out.print_raw_item(&line, || {
+                            serde_json::from_slice::<&RawValue>(&line).ok()
+                        })?;
                     }
-                    ExportFormat::Tsv => self.print(record, out, &mut losses)?,
+                    ExportFormat::Tsv => self.print_record(record, out, &mut losses)?,
                 }
             }
         }
         out.flush()?;
-        check_same_bucket(client, &bucket).await?;
+        check_bucket_not_dropped(client, &bucket).await?;
         Ok(losses.print_summary())
     }
 
-    fn print(
+    fn print_record(
         &self,
         record: &BulkRecord,
         out: &mut Out,
@@ -127,17 +129,17 @@ impl ExportArgs {
         );
         for value in record.siblings.iter().map(|sibling| &sibling.value) {
             if key.contains(&b'\t') || key.contains(&b'\n') {
-                losses.skip(key, "a tab or newline in its key");
+                losses.count_skipped_key(key, "a tab or newline in its key");
             } else if value.contains(&b'\n') {
-                losses.skip(key, "a newline in its value");
+                losses.count_skipped_key(key, "a newline in its value");
             } else if value.ends_with(b"\r") {
-                losses.skip(key, "a CR at the end of its value");
+                losses.count_skipped_key(key, "a CR at the end of its value");
             } else {
                 let entry = TsvLineView {
                     key: BucketKeyView::new(&self.bucket, &record.key),
                     value: ValueView::new(value),
                 };
-                out.item_bytes(&[key, &b"\t"[..], value].concat(), || entry)?;
+                out.print_raw_item(&[key, &b"\t"[..], value].concat(), || entry)?;
             }
         }
         Ok(())
@@ -145,9 +147,9 @@ impl ExportArgs {
 }
 
 impl TsvLosses {
-    fn skip(&mut self, key: &[u8], why: &str) {
+    fn count_skipped_key(&mut self, key: &[u8], why: &str) {
         if self.skipped == 0 {
-            note(&format!(
+            print_note(&format!(
                 "key {} was left out: it has {why}, which tsv cannot represent",
                 show_key(key)
             ));
@@ -158,27 +160,27 @@ impl TsvLosses {
     /// Reports the counts, and returns the exit code.
     fn print_summary(&self) -> u8 {
         if self.siblings != 0 {
-            note(&format!(
+            print_note(&format!(
                 "keys with siblings: {}; all siblings were exported, but importing this file \
                  keeps only the last one of each key",
                 self.siblings
             ));
         }
         if self.conflicts != 0 {
-            note(&format!(
+            print_note(&format!(
                 "documents with conflicts: {}; use --format jsonl to export the conflicting \
                  values too",
                 self.conflicts
             ));
         }
         if self.expiring != 0 {
-            note(&format!(
+            print_note(&format!(
                 "keys that expire: {}; use --format jsonl to export their expiry times too",
                 self.expiring
             ));
         }
         if self.skipped != 0 {
-            note(&format!(
+            print_note(&format!(
                 "{} values left out; use --format jsonl to export them",
                 self.skipped
             ));

@@ -12,15 +12,15 @@
 //! The keys of a Redis snapshot are written like the lines of an export.
 
 mod counter_value;
-mod detect;
+mod detect_format;
 mod dispatch;
-mod lines;
+mod line_reader;
 mod numbers;
 mod redis_snapshot;
+mod replace_bucket;
 mod row_checks;
 mod row_parser;
 mod skipped_entries;
-mod swap;
 mod worker;
 
 use std::{
@@ -41,21 +41,21 @@ use serde_json::{Value, json};
 use tokio::sync::mpsc;
 
 use self::{
-    lines::{LineFormat, LineReader, LineResult, unzipped},
-    redis_snapshot::{SnapshotFile, in_thread},
+    line_reader::{LineFormat, LineReader, LineResult, decompress_if_gzip},
+    redis_snapshot::{SnapshotFile, run_on_new_thread},
     skipped_entries::SkippedEntries,
     worker::{ImportWorker, LineSource},
 };
 use super::{
     batcher::KEYS_IN_PROGRESS,
-    checkpoint::Checkpoint,
-    progress::{ProgressTask, stuck_on_full_disks},
-    record::{RestoreStart, check_same_bucket},
-    tally::BulkTally,
+    progress::{ProgressTask, wait_for_full_disk_stall},
+    progress_counters::BulkTally,
+    record::{RestoreStartTime, check_bucket_not_dropped},
+    restore_marker::Checkpoint,
 };
 use crate::cli::{
     failure::Failure,
-    terminal::output::{Out, note},
+    terminal::output::{Out, print_note},
 };
 
 /// The maximum number of key hashes (18 MiB) tracked to detect duplicate keys in the input. A duplicate of an
@@ -171,7 +171,7 @@ impl ImportArgs {
             return Box::pin(self.run_with_swap(client, retry_for, out)).await;
         }
         let bucket = client.admin().bucket(&self.bucket).await;
-        let bucket = bucket.map_err(|error| self.with_advice(error.into()))?;
+        let bucket = bucket.map_err(|error| self.suggest_strong_bucket(error.into()))?;
         self.import_into(bucket, client, retry_for)
             .await?
             .print(out)
@@ -192,10 +192,10 @@ impl ImportArgs {
         }
         // Reading a pipe can block, and this thread must stay free for signals and bulk load lease renewals.
         let path = self.file.clone();
-        let opened = in_thread(move || {
+        let opened = run_on_new_thread(move || {
             let (input, file) = open_input(&path)?;
-            let version = file_version(file.as_ref());
-            Ok::<_, Failure>((unzipped(input)?, file, version))
+            let version = file_size_and_mtime(file.as_ref());
+            Ok::<_, Failure>((decompress_if_gzip(input)?, file, version))
         });
         let (mut input, file, version) = opened.await??;
         let watched = file.as_ref().map(File::try_clone).transpose()?;
@@ -208,12 +208,12 @@ impl ImportArgs {
             tally: Arc::default(),
             lines_read: Arc::default(),
         };
-        let report = if self.is_snapshot(input.fill_buf()?)? {
+        let report = if self.is_redis_snapshot(input.fill_buf()?)? {
             run.import_snapshot(input, file).await?
         } else {
             run.import_lines(input, file).await?
         };
-        if file_version(watched.as_ref()) != version {
+        if file_size_and_mtime(watched.as_ref()) != version {
             return Err(Failure::usage(
                 "the file has changed during the import, so parts of different versions may have \
                  been imported; repeat the command when the file is complete",
@@ -222,14 +222,14 @@ impl ImportArgs {
         Ok(report)
     }
 
-    fn is_named_like_snapshot(&self) -> bool {
+    fn has_rdb_extension(&self) -> bool {
         let ending = self.file.extension();
         ending.is_some_and(|ending| ending.eq_ignore_ascii_case("rdb"))
     }
 
     /// Suggests a strong bucket if a Redis snapshot's bucket is missing: the default mode can lose `INCR`s.
-    fn with_advice(&self, mut failure: Failure) -> Failure {
-        if failure.code == ErrorCode::UnknownBucket && self.is_named_like_snapshot() {
+    fn suggest_strong_bucket(&self, mut failure: Failure) -> Failure {
+        if failure.code == ErrorCode::UnknownBucket && self.has_rdb_extension() {
             failure.advice = Some(format!(
                 "to create a bucket for Redis clients, run: quorate bucket create {} --mode \
                  strong --value-bytes-max 4MiB",
@@ -241,10 +241,10 @@ impl ImportArgs {
 
     /// Whether the input is a Redis snapshot. The extension `.rdb` also counts, so that a snapshot without a
     /// valid header is reported as corrupt.
-    fn is_snapshot(&self, head: &[u8]) -> Result<bool, Failure> {
+    fn is_redis_snapshot(&self, head: &[u8]) -> Result<bool, Failure> {
         let expects_lines = self.format.is_some() || self.key.is_some();
-        if !detect::is_redis_snapshot(head) {
-            return Ok(self.db.is_some() || (self.is_named_like_snapshot() && !expects_lines));
+        if !detect_format::is_redis_snapshot(head) {
+            return Ok(self.db.is_some() || (self.has_rdb_extension() && !expects_lines));
         }
         if expects_lines {
             return Err(Failure::usage(
@@ -257,7 +257,7 @@ impl ImportArgs {
 
     /// Determines the format from the options and the first bytes. Rejects a file that would be misparsed.
     fn detect_format(&self, head: &[u8]) -> Result<LineFormat, Failure> {
-        if detect::is_append_only(head) {
+        if detect_format::is_redis_aof(head) {
             return Err(Failure::usage(
                 "the input is part of a Redis append-only file, which is not supported; nothing \
                  was imported. Create a snapshot instead: redis-cli --rdb dump.rdb",
@@ -265,20 +265,20 @@ impl ImportArgs {
         }
         let format = match self.format {
             Some(format) => format,
-            None => LineFormat::guess(head, &self.file)?,
+            None => LineFormat::guess_format(head, &self.file)?,
         };
         let is_guessed_tsv = self.format.is_none() && format == LineFormat::Tsv;
         let problem = match (format, &self.key) {
-            _ if is_guessed_tsv && !detect::is_text(head) => {
+            _ if is_guessed_tsv && !detect_format::is_text(head) => {
                 "the input is not UTF-8 text; nothing was imported. If each line is a key, a tab \
                  and a binary value, use --format tsv"
             }
-            (LineFormat::Tsv, None) if is_guessed_tsv && detect::has_header(head) => {
+            (LineFormat::Tsv, None) if is_guessed_tsv && detect_format::has_header(head) => {
                 "the first line looks like a header with column names; nothing was imported. If \
                  it is a header, select the key column with --key COLUMN. If it is a key and a \
                  value, use --format tsv"
             }
-            (LineFormat::Jsonl, _) if detect::is_pretty_json(head) => {
+            (LineFormat::Jsonl, _) if detect_format::is_pretty_json(head) => {
                 "the input is pretty-printed JSON; nothing was imported. Convert it to one object \
                  per line with `jq -c .`, or with `jq -c '.[]'` if it is an array"
             }
@@ -298,7 +298,7 @@ impl ImportArgs {
 }
 
 /// Returns the size and modification time of an open file.
-fn file_version(file: Option<&File>) -> Option<(u64, SystemTime)> {
+fn file_size_and_mtime(file: Option<&File>) -> Option<(u64, SystemTime)> {
     let metadata = file?.metadata().ok()?;
     Some((metadata.len(), metadata.modified().ok()?))
 }
@@ -332,25 +332,26 @@ impl ImportRun<'_> {
             number_columns: self.args.number.clone(),
             bytes_max: LINE_BYTES_MAX,
         };
-        let lacks_sort_keys = self.bucket.sorted && self.args.sort.is_none() && !lines.is_export();
+        let lacks_sort_keys =
+            self.bucket.sorted && self.args.sort.is_none() && !lines.is_export_format();
         let mut source = LineSource::Values;
-        if lines.is_export() {
+        if lines.is_export_format() {
             source = LineSource::Export;
             // JSON may escape one byte as six.
             lines.bytes_max =
                 6 * Limits::default().siblings_bytes(self.bucket.siblings_max) + (1 << 20);
         }
-        let size = file_version(file.as_ref()).map(|(size, _)| size);
-        let lines = lines.read(input);
+        let size = file_size_and_mtime(file.as_ref()).map(|(size, _)| size);
+        let lines = lines.spawn_reader_thread(input);
         let position = move || Some((file.as_ref()?.stream_position().ok()?, size?));
-        self.write(lines, source, position).await?;
+        self.write_with_progress(lines, source, position).await?;
         if lacks_sort_keys && self.tally.replaced_count() != 0 {
-            note(
+            print_note(
                 "warning: the bucket is sorted, but without --sort only the last line of each key was kept. \
                  To keep every line, import into an empty bucket with --key FIELD --sort FIELD",
             );
         }
-        Ok(self.report_lines())
+        Ok(self.line_import_report())
     }
 
     async fn import_snapshot(
@@ -366,19 +367,20 @@ impl ImportRun<'_> {
         }
         let file = match file {
             Some(file) => SnapshotFile::new(file)?,
-            None => SnapshotFile::copy_of(input).await?,
+            None => SnapshotFile::spool_to_temp_file(input).await?,
         };
-        file.check().await?;
-        let start = RestoreStart::fetch(self.client, Instant::now(), self.retry_for).await?;
+        file.check_integrity().await?;
+        let start =
+            RestoreStartTime::fetch_start_time(self.client, Instant::now(), self.retry_for).await?;
         let database = self.args.db.unwrap_or(0);
         let (lines, skipped) = file.clone().read(database, &self.bucket, start);
-        self.write(lines, LineSource::Snapshot, move || file.progress())
+        self.write_with_progress(lines, LineSource::Snapshot, move || file.progress())
             .await?;
-        Ok(self.report_snapshot(skipped.await?))
+        Ok(self.snapshot_import_report(skipped.await?))
     }
 
     /// Returns the unit for progress messages and the report.
-    const fn unit(&self, source: LineSource) -> &'static str {
+    const fn progress_unit(&self, source: LineSource) -> &'static str {
         match source {
             LineSource::Values | LineSource::Export => "lines",
             LineSource::Snapshot if self.bucket.sorted => "items",
@@ -387,7 +389,7 @@ impl ImportRun<'_> {
     }
 
     /// Writes all lines, and shows the progress. `position` returns the bytes read and the input's size.
-    async fn write(
+    async fn write_with_progress(
         &self,
         lines: mpsc::Receiver<LineResult>,
         source: LineSource,
@@ -395,9 +397,9 @@ impl ImportRun<'_> {
     ) -> Result<(), Failure> {
         let client = self.client;
         let tally = &self.tally;
-        let unit = self.unit(source);
+        let unit = self.progress_unit(source);
         // Remove any interrupted restore's checkpoint, because the bucket will now contain other data too.
-        Checkpoint::open(client, &self.bucket, None).await;
+        Checkpoint::create_or_clear(client, &self.bucket, None).await;
         let (counts, lines_read) = (tally.clone(), self.lines_read.clone());
         let progress = ProgressTask::start(tally.clone(), unit, move || {
             // The reader is thousands of lines ahead, so scale its position by the share of finished lines.
@@ -420,7 +422,7 @@ impl ImportRun<'_> {
             self.retry_for,
             tally.clone(),
         ));
-        let stuck = stuck_on_full_disks(client, tally, RESUME_ADVICE);
+        let stuck = wait_for_full_disk_stall(client, tally, RESUME_ADVICE);
         let ended = tokio::select! {
             biased;
             ended = dispatch::write_all(self, &worker, lines) => ended,
@@ -434,10 +436,10 @@ impl ImportRun<'_> {
             }
             failure
         })?;
-        check_same_bucket(client, &self.bucket).await
+        check_bucket_not_dropped(client, &self.bucket).await
     }
 
-    fn report_snapshot(&self, mut skipped: SkippedEntries) -> ImportReport {
+    fn snapshot_import_report(&self, mut skipped: SkippedEntries) -> ImportReport {
         let tally = &self.tally;
         let seconds = self.began.elapsed().as_secs_f64();
         skipped.add_expired(tally.expired_count());
@@ -456,7 +458,7 @@ impl ImportRun<'_> {
             "seconds": (seconds * 1e3).round() / 1e3, "errors": errors.collect::<Value>(),
             "left_out": skipped.to_json(&self.bucket),
         });
-        let unit = self.unit(LineSource::Snapshot);
+        let unit = self.progress_unit(LineSource::Snapshot);
         let mut text = vec![format!(
             "imported {imported} {unit} in {seconds:.1} s, {failed} failed"
         )];
@@ -466,7 +468,7 @@ impl ImportRun<'_> {
         }
         text.extend(skipped.to_text(&self.bucket));
         let incomplete = skipped
-            .has_live_keys()
+            .skipped_any_live_key()
             .then_some(ErrorCode::InvalidArgument);
         let code = failures.first().map(|failure| failure.code).or(incomplete);
         let exit_code = code.map_or(0, ErrorCode::exit_code);
@@ -477,7 +479,7 @@ impl ImportRun<'_> {
         }
     }
 
-    fn report_lines(&self) -> ImportReport {
+    fn line_import_report(&self) -> ImportReport {
         let tally = &self.tally;
         let took = self.began.elapsed();
         let imported = tally.done_count();

@@ -14,8 +14,8 @@ use tokio::{
     time::{interval, sleep},
 };
 
-use super::tally::BulkTally;
-use crate::cli::{failure::Failure, terminal::output::note};
+use super::progress_counters::BulkTally;
+use crate::cli::{failure::Failure, terminal::output::print_note};
 
 const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
 /// After this time without progress, the progress display also shows the last error.
@@ -80,8 +80,8 @@ async fn show(tally: Arc<BulkTally>, unit: &str, completion: impl Fn() -> Option
             let percent =
                 completion().and_then(|(position, length)| (position * 100).checked_div(length));
             match percent {
-                Some(percent) => note(&format!("{:>3} %  {text}", percent.min(100))),
-                None => note(&text),
+                Some(percent) => print_note(&format!("{:>3} %  {text}", percent.min(100))),
+                None => print_note(&text),
             }
         }
     }
@@ -96,7 +96,7 @@ fn progress_text(done: u64, unit: &str, took: Duration, last_error: Option<&str>
 
 /// Returns an error once requests have failed for a minute without progress and a node reports a full disk,
 /// because further retries are pointless. `resume` is the advice on how to finish the command later.
-pub(crate) async fn stuck_on_full_disks(
+pub(crate) async fn wait_for_full_disk_stall(
     client: &Client,
     tally: &BulkTally,
     resume: &str,

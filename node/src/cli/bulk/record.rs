@@ -7,9 +7,9 @@ mod writer;
 
 pub(crate) use self::{
     json_line::{BulkRecord, BulkSibling, RECORD_LINE_BYTES_MAX, decode_key},
-    scan::{BucketScan, ValuePage, ValueSummary, bucket_id, check_same_bucket},
+    scan::{BucketScan, ValuePage, ValueSummary, bucket_id, check_bucket_not_dropped},
     writer::{
-        RecordResult, RecordWriter, RestoreStart, WritePurpose, counter::CounterExpiry,
+        RecordResult, RecordWriter, RestoreStartTime, WritePurpose, counter::CounterExpiry,
         parse_counter, restore_request,
     },
 };

@@ -5,7 +5,7 @@ use std::time::Duration;
 use quorate_wire::{Cause, ErrorCode};
 use tokio::time::{Instant, sleep};
 
-use super::tally::BulkTally;
+use super::progress_counters::BulkTally;
 use crate::cli::failure::Failure;
 
 /// The shortest pause between attempts. The client library also retries within each attempt.
@@ -59,12 +59,12 @@ impl<'a> Backoff<'a> {
         if self.retry_for.is_some_and(|retry_for| spent > retry_for) {
             // Keep the advice to lower the read quorum, because some bulk commands have `--r`.
             if failure.cause != Some(Cause::ReadQuorum) {
-                failure.message = without_advice(&failure).to_owned();
+                failure.message = strip_retry_advice(&failure).to_owned();
             }
             return Err(failure);
         }
         self.tally
-            .set_last_error(Some(without_advice(&failure).to_owned()));
+            .set_last_error(Some(strip_retry_advice(&failure).to_owned()));
         sleep(self.pause).await;
         self.pause = (self.pause * 2).min(PAUSE_MAX);
         Ok(())
@@ -73,7 +73,7 @@ impl<'a> Backoff<'a> {
 
 /// Removes the advice for single requests from an error message. A bulk command retries by itself,
 /// and has no options for quorums or operation ids.
-fn without_advice(failure: &Failure) -> &str {
+fn strip_retry_advice(failure: &Failure) -> &str {
     let is_for_single_requests = failure.code == ErrorCode::UnknownOutcome
         || matches!(failure.cause, Some(Cause::ReadQuorum | Cause::Quorum));
     let problem = failure
@@ -98,7 +98,7 @@ mod tests {
             (error(ErrorCode::UnknownOutcome), "n2 is down"),
             (error(ErrorCode::Unavailable), "n2 is down. Wait"),
         ] {
-            assert_eq!(without_advice(&error.into()), shown);
+            assert_eq!(strip_retry_advice(&error.into()), shown);
         }
     }
 }

@@ -9,7 +9,7 @@ use quorate_client::{Client, OpId, Put, raw};
 use quorate_ring::{Partition, Ring, Token};
 use quorate_wire::{BATCH_WRITES_MAX, BatchWriteOutcome, BucketInfo, ErrorCode, Mode, Name};
 
-use super::tally::BulkTally;
+use super::progress_counters::BulkTally;
 
 /// The memory size at which a chunk of input is complete. One chunk is written while the next is read.
 pub(super) const CHUNK_BYTES: usize = 16 << 20;
@@ -135,8 +135,8 @@ impl BatchWriter<'_> {
         let mut placed: Vec<_> = candidates
             .into_iter()
             .map(|candidate| {
-                let token = Token::of(ring.seed(), &self.bucket.name, &candidate.key.key);
-                let nodes = &replicas[ring.partitions().of(token).0 as usize];
+                let token = Token::for_key(ring.seed(), &self.bucket.name, &candidate.key.key);
+                let nodes = &replicas[ring.partitions().partition_of_token(token).0 as usize];
                 (nodes, token.get(), candidate)
             })
             .collect();

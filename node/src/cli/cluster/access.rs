@@ -8,8 +8,8 @@ use std::{
 
 use quorate_client::Client;
 use quorate_server::{
-    access::{token, user::certificate_id},
-    view::text::rfc3339,
+    access::{bearer_token, user::certificate_id},
+    view::text_formats::rfc3339,
 };
 use quorate_wire::{AccessChange, AccessReply, CredentialId, ErrorCode, Grant, Subject};
 use rustls::pki_types::{
@@ -20,8 +20,8 @@ use serde_json::json;
 use tokio::time::timeout;
 
 use crate::cli::{
-    examples::examples,
     failure::Failure,
+    help_examples::examples,
     terminal::{
         output::Out,
         table::{Column::Left, table},
@@ -56,14 +56,14 @@ pub(crate) enum AccessCommand {
     ]))]
     Revoke {
         #[command(flatten)]
-        subject: SubjectArgs,
+        subject: RevocationTargetArgs,
         /// Revoke even the credential that this command uses, or a user whose name looks like an id.
         #[arg(long)]
         yes: bool,
     },
     /// Undo a revocation. All credentials that it blocked become valid again.
     #[command(after_help = examples(&["access reinstate shop"]))]
-    Reinstate(SubjectArgs),
+    Reinstate(RevocationTargetArgs),
     /// Show grants, revocations, and the credentials of connected clients.
     #[command(after_help = examples(&["access list"]))]
     List,
@@ -71,7 +71,7 @@ pub(crate) enum AccessCommand {
 
 #[derive(Debug, clap::Args)]
 #[group(required = true, multiple = false)]
-pub(crate) struct SubjectArgs {
+pub(crate) struct RevocationTargetArgs {
     /// The user to revoke. This covers all tokens and certificates with that name, including future
     /// ones.
     name: Option<String>,
@@ -83,10 +83,10 @@ pub(crate) struct SubjectArgs {
     cert: Option<PathBuf>,
 }
 
-impl SubjectArgs {
-    fn subject(&self) -> Result<Subject, Failure> {
+impl RevocationTargetArgs {
+    fn revocation_target(&self) -> Result<Subject, Failure> {
         if self.name.as_ref().is_some_and(|name| {
-            name.trim().starts_with(token::PREFIX) && name.len() > TOKEN_BYTES_MIN
+            name.trim().starts_with(bearer_token::PREFIX) && name.len() > TOKEN_BYTES_MIN
         }) {
             return Err(Failure::usage(
                 "expected a user name, but got a token; nothing was changed. Specify the name of \
@@ -94,14 +94,14 @@ impl SubjectArgs {
             ));
         }
         Ok(match (&self.cert, self.id) {
-            (Some(file), _) => Subject::Credential(certificate_id_in(file)?),
+            (Some(file), _) => Subject::Credential(read_certificate_id(file)?),
             (None, Some(id)) => Subject::Credential(id),
             (None, None) => Subject::User(self.name.clone().unwrap_or_default()),
         })
     }
 }
 
-fn certificate_id_in(file: &Path) -> Result<CredentialId, Failure> {
+fn read_certificate_id(file: &Path) -> Result<CredentialId, Failure> {
     let bad = |why: &str| Failure::usage(format!("{}: {why}; nothing was changed", file.display()));
     let mut ids = BTreeSet::new();
     let unreadable = |error: pem::Error| {
@@ -130,7 +130,7 @@ fn certificate_id_in(file: &Path) -> Result<CredentialId, Failure> {
 /// Returns a warning if `name` may not be a user. Rejects a credential id, unless `is_confirmed`.
 ///
 /// An unknown name is not an error, because the cluster has no list of issued credentials.
-async fn check_name(
+async fn warn_if_unknown_user(
     client: &Client,
     name: &str,
     is_confirmed: bool,
@@ -171,7 +171,7 @@ async fn check_name(
 }
 
 /// Returns a warning if the id is neither in use nor revoked. The cluster has no list of issued credentials.
-async fn check_id(client: &Client, id: CredentialId) -> Option<String> {
+async fn warn_if_unknown_credential(client: &Client, id: CredentialId) -> Option<String> {
     let is_known = matches!(
         timeout(LOOKUP_TIMEOUT, client.admin().access()).await,
         Ok(Ok(access)) if access.rules.revoked_credentials.contains(&id)
@@ -186,7 +186,7 @@ async fn check_id(client: &Client, id: CredentialId) -> Option<String> {
 }
 
 /// Returns a warning if the cluster has no revocation of `subject` to undo.
-async fn check_revoked(client: &Client, subject: &Subject) -> Option<String> {
+async fn warn_if_not_revoked(client: &Client, subject: &Subject) -> Option<String> {
     let access = timeout(LOOKUP_TIMEOUT, client.admin().access()).await;
     let rules = access.ok()?.ok()?.rules;
     let is_revoked = match subject {
@@ -225,7 +225,7 @@ fn with_revocation_advice(mut failure: Failure, change: &AccessChange) -> Failur
 impl AccessCommand {
     pub(super) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
         let change = match self {
-            Self::List => return list(&client.admin().access().await?, out),
+            Self::List => return print_access_rules(&client.admin().access().await?, out),
             Self::Grant { name, read, write } => AccessChange::Grant {
                 user: name.clone(),
                 grant: Grant {
@@ -234,23 +234,23 @@ impl AccessCommand {
                 },
             },
             Self::Revoke { subject, yes } => AccessChange::Revoke {
-                subject: subject.subject()?,
+                subject: subject.revocation_target()?,
                 even_own: *yes,
             },
-            Self::Reinstate(subject) => AccessChange::Reinstate(subject.subject()?),
+            Self::Reinstate(subject) => AccessChange::Reinstate(subject.revocation_target()?),
         };
         let warning = if let AccessChange::Revoke {
             subject: Subject::User(name),
             even_own,
         } = &change
         {
-            Box::pin(check_name(client, name, *even_own)).await?
+            Box::pin(warn_if_unknown_user(client, name, *even_own)).await?
         } else if let Self::Revoke { subject, .. } = self
             && let Some(id) = subject.id
         {
-            Box::pin(check_id(client, id)).await
+            Box::pin(warn_if_unknown_credential(client, id)).await
         } else if let AccessChange::Reinstate(subject) = &change {
-            Box::pin(check_revoked(client, subject)).await
+            Box::pin(warn_if_not_revoked(client, subject)).await
         } else {
             None
         };
@@ -313,7 +313,7 @@ fn comma_list(words: &[String]) -> String {
     words.join(", ")
 }
 
-fn list(reply: &AccessReply, out: &mut Out) -> Result<(), Failure> {
+fn print_access_rules(reply: &AccessReply, out: &mut Out) -> Result<(), Failure> {
     let rules = &reply.rules;
     let mut json = json!(rules);
     json["in_use"] = json!(reply.in_use);

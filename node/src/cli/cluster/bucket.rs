@@ -7,7 +7,7 @@ use quorate_ring::Target;
 use quorate_server::view::{
     self,
     cluster::{BucketView, BucketsView},
-    text::{format_duration, format_size, parse_duration, parse_size},
+    text_formats::{format_duration, format_size, parse_duration, parse_size},
 };
 use quorate_wire::{
     BucketInfo, BucketOptions, ErrorCode, Mode, StagedChange, UnderReplicated,
@@ -15,11 +15,11 @@ use quorate_wire::{
 };
 use serde_json::json;
 
-use super::ring::staged_lines;
+use super::ring_change::staged_lines;
 use crate::cli::{
-    examples::examples,
     failure::Failure,
-    terminal::output::{Out, note},
+    help_examples::examples,
+    terminal::output::{Out, print_note},
 };
 
 /// Create, change and show buckets.
@@ -165,8 +165,8 @@ impl From<&BucketArgs> for BucketOptions {
             sloppy: settings.sloppy,
             mode: settings.mode,
             sorted: settings.sorted.then_some(true),
-            feed_ms: settings.feed.map(|retained| {
-                u64::try_from(retained.as_micros().div_ceil(1_000)).unwrap_or(u64::MAX)
+            feed_ms: settings.feed.map(|retention| {
+                u64::try_from(retention.as_micros().div_ceil(1_000)).unwrap_or(u64::MAX)
             }),
             ttl_ms: ttl,
             value_bytes_max: settings.value_bytes_max,
@@ -219,14 +219,14 @@ fn bucket_lines(bucket: &BucketInfo) -> Vec<String> {
 }
 
 /// Parses `BUCKET` or `BUCKET@ID`. Returns the bucket name and, in the second case, the generation name.
-fn bucket_and_generation(name: &str) -> (&str, Option<&str>) {
+fn parse_bucket_and_generation(name: &str) -> (&str, Option<&str>) {
     split_generation_name(name).map_or((name, None), |(bucket, _)| (bucket, Some(name)))
 }
 
 /// Deletes one retained generation if `name` is `BUCKET@ID`, and otherwise all those of the bucket.
-async fn free_generations(client: &Client, name: &str) -> Result<BucketInfo, Failure> {
+async fn delete_old_generations(client: &Client, name: &str) -> Result<BucketInfo, Failure> {
     let admin = client.admin();
-    if let (bucket, Some(generation)) = bucket_and_generation(name) {
+    if let (bucket, Some(generation)) = parse_bucket_and_generation(name) {
         return Ok(admin.free_contents(bucket, generation).await?);
     }
     let before = admin.bucket(name).await?;
@@ -274,7 +274,7 @@ fn settings_line(bucket: &BucketInfo) -> String {
 }
 
 /// Applies the settings immediately, but only stages a new `n` or placement, because these move data.
-async fn set(
+async fn update_settings(
     client: &Client,
     name: &str,
     mut options: BucketOptions,
@@ -335,11 +335,13 @@ impl BucketCommand {
                 if let Some(nodes) = nodes.filter(|nodes| *nodes < info.n && info.placed.is_none())
                 {
                     let buckets = vec![info.name.clone()];
-                    note(&UnderReplicated { nodes, buckets }.to_string());
+                    print_note(&UnderReplicated { nodes, buckets }.to_string());
                 }
                 info
             }
-            Self::Set { name, settings } => return set(client, name, settings.into(), out).await,
+            Self::Set { name, settings } => {
+                return update_settings(client, name, settings.into(), out).await;
+            }
             Self::Show { name } => BucketInfo {
                 id: None,
                 version_bound: None,
@@ -352,14 +354,14 @@ impl BucketCommand {
                 });
             }
             Self::Rollback { name } => {
-                let (bucket, generation) = bucket_and_generation(name);
+                let (bucket, generation) = parse_bucket_and_generation(name);
                 let info = client.admin().roll_back(bucket, generation).await?;
                 if info
                     .kept()
                     .first()
                     .is_some_and(|retained| retained.may_have_late_writes)
                 {
-                    note(
+                    print_note(
                         "an unreachable node keeps serving the version from before the rollback \
                          until it reconnects",
                     );
@@ -385,7 +387,7 @@ impl BucketCommand {
                      writes to them; add --yes to confirm",
                 ));
             }
-            Self::Free { name, yes: true } => free_generations(client, name).await?,
+            Self::Free { name, yes: true } => delete_old_generations(client, name).await?,
             Self::Drop { yes: false, name } => {
                 let message = format!(
                     "dropping bucket {name:?} deletes its data; add --yes to \

@@ -26,8 +26,8 @@ impl RingShowArgs {
         let partition = if let Some([bucket, key]) = self.key.as_deref() {
             let bucket = bucket.to_string_lossy();
             let about = client.admin().bucket(&bucket).await?;
-            let token = Token::of(ring.seed(), &bucket, key.as_bytes());
-            PartitionView::of_token(ring, token, about.placement())
+            let token = Token::for_key(ring.seed(), &bucket, key.as_bytes());
+            PartitionView::containing_token(ring, token, about.placement())
         } else if let Some(partition) = self.partition {
             if partition >= ring.partitions().count() {
                 let message = format!(
@@ -36,7 +36,11 @@ impl RingShowArgs {
                 );
                 return Err(Failure::usage(message));
             }
-            PartitionView::new(ring, Partition(partition), quorate_ring::Placement::ALL)
+            PartitionView::new(
+                ring,
+                Partition(partition),
+                quorate_ring::Placement::ALL_REPLICAS,
+            )
         } else {
             let view = RingView::new(ring, info.state);
             return out.print(&view, || ring_lines(ring, &view));

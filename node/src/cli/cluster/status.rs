@@ -9,14 +9,14 @@ use quorate_ring::Phase;
 use quorate_server::view::{
     self,
     cluster::{SiteView, StatusView, gc_blockers},
-    health::{conditions, delay_reason, stall_reasons},
-    text::{format_duration, format_progress, format_size},
+    health::{node_conditions, ring_change_delay_reason, ring_change_stall_reasons},
+    text_formats::{format_duration, format_progress, format_size},
 };
 use quorate_wire::{
     ClusterStatus, ConditionKind, ConnectCause, GcBlocker, NodeState, NodeStatus, SiteLag,
 };
 
-use super::{ca_rotation::mixed_ca_warning, finalize};
+use super::{ca_rotation::mixed_ca_warning, finalize_upgrade};
 use crate::cli::{
     failure::Failure,
     terminal::{
@@ -52,9 +52,9 @@ impl StatusArgs {
                 && let Ok(ring) = client.admin().transfers().await
                 && ring.state != Phase::Stable
             {
-                let delay = delay_reason(&ring);
+                let delay = ring_change_delay_reason(&ring);
                 // Avoid printing a stalled transfer twice: both its node and the ring report it.
-                for stall in stall_reasons(&ring) {
+                for stall in ring_change_stall_reasons(&ring) {
                     let repeated = format!("! {stall}");
                     lines.retain(|line| *line != repeated);
                 }
@@ -188,9 +188,9 @@ fn status_lines(status: &ClusterStatus, lists_all: bool) -> Vec<String> {
     } else {
         node_table(nodes)
     });
-    let sites = SiteView::all(nodes);
+    let sites = SiteView::from_nodes(nodes);
     lines.extend(site_table(&sites));
-    lines.extend(about_each(&|node| job_lines(node).collect()));
+    lines.extend(about_each(&|node| background_job_lines(node).collect()));
     let lost: Vec<&str> = sites
         .iter()
         .filter(|site| site.up == 0)
@@ -221,7 +221,7 @@ fn status_lines(status: &ClusterStatus, lists_all: bool) -> Vec<String> {
     }
     let warnings = warnings.chain(failures).chain(majority_lost_warning(nodes));
     let warnings = warnings.chain(mixed_ca_warning(nodes));
-    let warnings = warnings.chain(finalize::upgrade_warning(status));
+    let warnings = warnings.chain(finalize_upgrade::upgrade_warning(status));
     let warnings = warnings.chain(gc_blockers(nodes).into_iter().map(|blocker| {
         let GcBlocker { node, reason, .. } = blocker;
         let time = format_duration(blocker.seconds);
@@ -234,7 +234,7 @@ fn status_lines(status: &ClusterStatus, lists_all: bool) -> Vec<String> {
 }
 
 /// Returns a progress line for each background job and index build of a node.
-fn job_lines(node: &NodeStatus) -> impl Iterator<Item = String> {
+fn background_job_lines(node: &NodeStatus) -> impl Iterator<Item = String> {
     let jobs = node
         .jobs
         .iter()
@@ -308,7 +308,7 @@ fn node_warnings(node: &NodeStatus, is_reported: bool) -> Vec<String> {
         NodeState::Up | NodeState::Joining | NodeState::Leaving => {}
     }
     warnings.extend(
-        conditions(node)
+        node_conditions(node)
             .into_iter()
             .map(|condition| condition.message),
     );

@@ -6,7 +6,7 @@ use quorate_wire::Name;
 
 use crate::cli::{
     failure::Failure,
-    terminal::input::{Encoding, not_an_option},
+    terminal::input::{Encoding, non_option_value_parser},
 };
 
 /// Names a key, or one of its items.
@@ -23,16 +23,16 @@ pub(crate) struct KeyArgs {
         default_value = "",
         hide_default_value = true,
         allow_hyphen_values = true,
-        value_parser = not_an_option()
+        value_parser = non_option_value_parser()
     )]
     sort: OsString,
 }
 
 impl KeyArgs {
-    pub(super) fn name(&self, encoding: &Encoding) -> Result<Name, Failure> {
+    pub(super) fn decode_key_and_sort(&self, encoding: &Encoding) -> Result<Name, Failure> {
         Ok(Name::new(
-            encoding.bytes(&self.key)?,
-            encoding.bytes(&self.sort)?,
+            encoding.decode_argument(&self.key)?,
+            encoding.decode_argument(&self.sort)?,
         ))
     }
 }

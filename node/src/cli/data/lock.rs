@@ -1,12 +1,12 @@
 //! `quorate lock`: runs a command while it holds a lock.
 
-mod processes;
+mod descendant_processes;
 pub(crate) mod watchdog;
 
 use std::{ffi::OsString, os::unix::ffi::OsStrExt as _, time::Duration};
 
 use quorate_client::{Client, LockGuard, raw};
-use quorate_server::view::text::parse_duration;
+use quorate_server::view::text_formats::parse_duration;
 use quorate_wire::ErrorCode;
 use tokio::{
     signal::unix::{SignalKind, signal},
@@ -17,7 +17,7 @@ use self::watchdog::{ExitReport, LockedCommand, Watchdog};
 use crate::cli::{
     failure::Failure,
     terminal::{
-        output::note,
+        output::print_note,
         signals::{self, Signals},
     },
 };
@@ -49,12 +49,12 @@ pub(crate) struct LockArgs {
 
 impl LockArgs {
     pub(super) async fn run(&self, client: &Client) -> Result<u8, Failure> {
-        let mut signals = Signals::catch()?;
+        let mut signals = Signals::install_handlers()?;
         let lock = tokio::select! {
             lock = self.acquire(client) => lock?,
             signal = signals.next() => return Ok(signals::exit_code(signal)),
         };
-        let ended = self.supervise(&lock, &mut signals).await;
+        let ended = self.supervise_command(&lock, &mut signals).await;
         let released = lock.release().await;
         let code = ended?;
         released.map_err(|error| {
@@ -78,7 +78,7 @@ impl LockArgs {
             .lease(self.lease);
         let time_out = async {
             sleep(WAIT_NOTICE_AFTER).await;
-            note("waiting for the lock");
+            print_note("waiting for the lock");
             // Acquiring even a free lock takes time, so a shorter `--wait` is rounded up to the delay above.
             sleep(
                 self.wait
@@ -95,7 +95,11 @@ impl LockArgs {
     }
 
     /// Runs the command until all its processes have ended, and returns its exit code.
-    async fn supervise(&self, lock: &LockGuard, signals: &mut Signals) -> Result<u8, Failure> {
+    async fn supervise_command(
+        &self,
+        lock: &LockGuard,
+        signals: &mut Signals,
+    ) -> Result<u8, Failure> {
         let mut child_ended = signal(SignalKind::child())?;
         let mut held_until = raw::lock_deadline(lock);
         let job = LockedCommand {
@@ -109,14 +113,14 @@ impl LockArgs {
         while !watchdog.has_ended()? {
             tokio::select! {
                 _ = child_ended.recv() => {}
-                signal = signals.next() => watchdog.forward(signal)?,
+                signal = signals.next() => watchdog.forward_signal(signal)?,
                 renewed = held_until.changed() => match renewed {
-                    Ok(()) => watchdog.extend(held_until.borrow().into_std())?,
+                    Ok(()) => watchdog.extend_deadline(held_until.borrow().into_std())?,
                     Err(_) => break,
                 },
             }
         }
-        match watchdog.finish() {
+        match watchdog.stop_and_wait() {
             ExitReport::Ended(code) => Ok(code),
             ExitReport::NotStarted(why) => Err(Failure::usage(format!(
                 "{}: {why}",

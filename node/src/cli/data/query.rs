@@ -6,7 +6,7 @@ use std::{
 };
 
 use quorate_client::{Client, Cursor, Query, raw};
-use quorate_server::view::{data::ItemView, text::format_value};
+use quorate_server::view::{data::ItemView, text_formats::format_value};
 use quorate_wire::{Name, QueryItem, QuerySource};
 use serde::Serialize;
 use serde_json::json;
@@ -14,9 +14,9 @@ use serde_json::json;
 use crate::cli::{
     failure::Failure,
     terminal::{
-        input::{Encoding, not_an_option},
-        output::{Out, OutputFormat, note},
-        quoting::{show_conflicts, show_key, show_name},
+        input::{Encoding, non_option_value_parser},
+        output::{Out, OutputFormat, print_note},
+        quoting::{show_conflicts, show_key, show_key_and_sort},
     },
 };
 
@@ -27,13 +27,13 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 #[derive(Debug, clap::Args)]
 struct QueryArgs {
     /// Match only sort keys or indexed values that begin with this prefix.
-    #[arg(long, allow_hyphen_values = true, value_parser = not_an_option())]
+    #[arg(long, allow_hyphen_values = true, value_parser = non_option_value_parser())]
     prefix: Option<OsString>,
     /// The lower bound (inclusive). --reverse does not swap the bounds.
-    #[arg(long, allow_hyphen_values = true, value_parser = not_an_option())]
+    #[arg(long, allow_hyphen_values = true, value_parser = non_option_value_parser())]
     from: Option<OsString>,
     /// The upper bound (exclusive).
-    #[arg(long, allow_hyphen_values = true, value_parser = not_an_option())]
+    #[arg(long, allow_hyphen_values = true, value_parser = non_option_value_parser())]
     to: Option<OsString>,
     /// Descending order.
     #[arg(long)]
@@ -92,8 +92,8 @@ pub(crate) struct FindArgs {
 
 impl ItemsArgs {
     pub(super) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
-        let key = self.query.encoding.bytes(&self.key)?;
-        let query = self.query.apply(client.items(&self.bucket, &key))?;
+        let key = self.query.encoding.decode_argument(&self.key)?;
+        let query = self.query.apply_options(client.items(&self.bucket, &key))?;
         if !self.delete {
             return self
                 .query
@@ -107,11 +107,11 @@ impl ItemsArgs {
             .as_ref()
             .is_some_and(|cursor| cursor.as_bytes().is_empty())
         {
-            return Err(empty_option("cursor"));
+            return Err(empty_option_error("cursor"));
         }
         let mut progress = Progress::new("deleted");
         let deleted = query
-            .delete_with(|count| progress.update(count))
+            .delete_with(|count| progress.update_progress(count))
             .await
             .map_err(|error| {
                 let advice = format!(
@@ -132,9 +132,11 @@ impl ItemsArgs {
 impl FindArgs {
     pub(super) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
         self.query.reject_empty_bounds()?;
-        let mut query = self.query.apply(client.find(&self.bucket, &self.index))?;
+        let mut query = self
+            .query
+            .apply_options(client.find(&self.bucket, &self.index))?;
         if let Some(value) = &self.value {
-            query = query.eq(self.query.encoding.bytes(value)?);
+            query = query.eq(self.query.encoding.decode_argument(value)?);
         }
         if self.skipped {
             query = query.skipped();
@@ -142,8 +144,11 @@ impl FindArgs {
         self.query
             .print(query, &QuerySource::Index(self.index.clone()), out)
             .await?;
-        if !self.skipped && out.format() == OutputFormat::Table && self.has_skipped(client).await {
-            note(
+        if !self.skipped
+            && out.format() == OutputFormat::Table
+            && self.index_has_skipped_keys(client).await
+        {
+            print_note(
                 "the index has skipped some values, so keys may be missing from the result; use \
                  --skipped to list them",
             );
@@ -151,7 +156,7 @@ impl FindArgs {
         Ok(())
     }
 
-    async fn has_skipped(&self, client: &Client) -> bool {
+    async fn index_has_skipped_keys(&self, client: &Client) -> bool {
         let mut query = client.find(&self.bucket, &self.index).skipped().limit(1);
         if let Some(r) = self.query.r {
             query = query.r(r);
@@ -160,7 +165,7 @@ impl FindArgs {
     }
 }
 
-fn empty_option(name: &str) -> Failure {
+fn empty_option_error(name: &str) -> Failure {
     Failure::usage(format!(
         "--{name} is empty, so nothing was done. Give it a value, or leave it out"
     ))
@@ -175,21 +180,21 @@ impl QueryArgs {
             ("to", &self.to),
         ] {
             if bound.as_ref().is_some_and(|bound| bound.is_empty()) {
-                return Err(empty_option(name));
+                return Err(empty_option_error(name));
             }
         }
         Ok(())
     }
 
-    fn apply(&self, mut query: Query) -> Result<Query, Failure> {
+    fn apply_options(&self, mut query: Query) -> Result<Query, Failure> {
         if let Some(prefix) = &self.prefix {
-            query = query.prefix(self.encoding.bytes(prefix)?);
+            query = query.prefix(self.encoding.decode_argument(prefix)?);
         }
         if let Some(from) = &self.from {
-            query = query.from(self.encoding.bytes(from)?);
+            query = query.from(self.encoding.decode_argument(from)?);
         }
         if let Some(to) = &self.to {
-            query = query.to(self.encoding.bytes(to)?);
+            query = query.to(self.encoding.decode_argument(to)?);
         }
         if let Some(cursor) = &self.cursor {
             query = query.after(cursor);
@@ -213,7 +218,7 @@ impl QueryArgs {
         let limit = self.limit.unwrap_or(u64::MAX);
         let mut progress = Progress::new("counted");
         let mut count = 0;
-        out.begin_items();
+        out.begin_item_stream();
         let resume = loop {
             let page = raw::query(&query).await?;
             count += page.items.len() as u64;
@@ -223,7 +228,7 @@ impl QueryArgs {
                 .filter(|_| count >= limit)
                 .map(Cursor::to_text);
             if self.count {
-                progress.update(count);
+                progress.update_progress(count);
             } else {
                 print_page(source, &page.items, resume.as_deref(), out)?;
             }
@@ -238,7 +243,7 @@ impl QueryArgs {
             })?;
         }
         if let Some(cursor) = resume.filter(|_| out.format() == OutputFormat::Table) {
-            note(&format!("more may follow: --cursor {cursor}"));
+            print_note(&format!("more may follow: --cursor {cursor}"));
         }
         Ok(())
     }
@@ -264,16 +269,16 @@ fn print_page(
             item: ItemView::new(source, item),
             cursor: resume.filter(|_| number == items.len()),
         };
-        out.item(json, || line(source, item))?;
+        out.print_item(json, || format_item(source, item))?;
     }
     out.flush()
 }
 
 /// Returns the name of an item, its values and conflicts, separated by tabs. A set's member has no value.
-fn line(source: &QuerySource, item: &QueryItem) -> String {
+fn format_item(source: &QuerySource, item: &QueryItem) -> String {
     let name = match source {
         QuerySource::Items(_) => show_key(&item.sort),
-        QuerySource::Index(_) => show_name(&Name::new(item.key.clone(), item.sort.clone())),
+        QuerySource::Index(_) => show_key_and_sort(&Name::new(item.key.clone(), item.sort.clone())),
     };
     let values = item
         .siblings
@@ -304,11 +309,11 @@ impl Progress {
         }
     }
 
-    fn update(&mut self, count: u64) {
+    fn update_progress(&mut self, count: u64) {
         self.count = count;
         if self.printed_at.elapsed() >= PROGRESS_INTERVAL {
             self.printed_at = Instant::now();
-            note(&format!("{count} {} so far", self.verb));
+            print_note(&format!("{count} {} so far", self.verb));
         }
     }
 }

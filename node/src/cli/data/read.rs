@@ -5,22 +5,22 @@ use std::{ffi::OsString, os::unix::ffi::OsStrExt as _, time::Duration};
 use quorate_client::{Client, Context, Sites, raw};
 use quorate_server::view::{
     data::{NameView, ReadView},
-    text::parse_duration,
+    text_formats::parse_duration,
 };
 use quorate_wire::{ErrorCode, GetReply, Name};
 
 use super::{
     key_args::KeyArgs,
-    last_context::{self, SavedContext, parse_context},
+    saved_contexts::{self, SavedContext, parse_context},
     text_output::{context_line, get_reply_lines},
 };
 use crate::cli::{
-    bulk::record::check_same_bucket,
+    bulk::record::check_bucket_not_dropped,
     failure::Failure,
     terminal::{
         input::Encoding,
-        output::{Out, OutputFormat, note},
-        quoting::show_name,
+        output::{Out, OutputFormat, print_note},
+        quoting::show_key_and_sort,
     },
 };
 
@@ -83,7 +83,7 @@ impl GetArgs {
                         ErrorCode::UnknownOutcome,
                         format!(
                             "key {} has not changed within the --wait time",
-                            show_name(key)
+                            show_key_and_sort(key)
                         ),
                     )
                 };
@@ -97,17 +97,17 @@ impl GetArgs {
             Some(context) => SavedContext::Complete(Context::from_bytes(context.clone())),
             None => SavedContext::KeyAbsent,
         };
-        last_context::remember(client, &self.target.bucket, key, &seen);
+        saved_contexts::save_context(client, &self.target.bucket, key, &seen);
         Ok(got)
     }
 
     /// Runs `get`. A missing key is not an error, but the exit code is 3.
     pub(super) async fn run(&self, client: &Client, out: &mut Out) -> Result<u8, Failure> {
         let bucket = &self.target.bucket;
-        let key = self.target.name(&self.encoding)?;
+        let key = self.target.decode_key_and_sort(&self.encoding)?;
         let got = self.read(client, &key).await?;
         if self.value {
-            let key = show_name(&key);
+            let key = show_key_and_sort(&key);
             return match got.siblings.as_slice() {
                 [] => {
                     let message = format!("there is no key {key} in bucket {bucket:?}");
@@ -115,10 +115,12 @@ impl GetArgs {
                 }
                 [one] => {
                     if !one.conflicts.is_empty() {
-                        note("the document has conflicts; read it without --value to see them");
+                        print_note(
+                            "the document has conflicts; read it without --value to see them",
+                        );
                     }
                     let value = one.value.as_deref().unwrap_or_default();
-                    out.bytes(value).map(|()| 0)
+                    out.write_bytes(value).map(|()| 0)
                 }
                 many => {
                     let message = format!(
@@ -164,22 +166,22 @@ impl KeysArgs {
         let mut keys = client.bucket(&self.bucket).keys();
         keys = keys.prefix(self.prefix.as_bytes());
         let mut left = self.limit.unwrap_or(u64::MAX);
-        out.begin_items();
+        out.begin_item_stream();
         while left > 0 {
             let page = keys.clone().limit(left).page().await?;
             left -= page.keys.len() as u64;
             for (key, sort) in page.keys.into_iter().zip(page.sorts) {
                 let name = Name { key, sort };
-                out.item(|| NameView::new(&name), || show_name(&name))?;
+                out.print_item(|| NameView::new(&name), || show_key_and_sort(&name))?;
             }
             let Some(next) = page.next else { break };
             keys = keys.after(&next);
             if left == 0 && out.format() == OutputFormat::Table {
                 out.flush()?;
-                note("more keys may follow; raise --limit to see them");
+                print_note("more keys may follow; raise --limit to see them");
             }
         }
         out.flush()?;
-        check_same_bucket(client, &bucket.pinned()).await
+        check_bucket_not_dropped(client, &bucket.pinned()).await
     }
 }

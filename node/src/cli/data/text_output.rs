@@ -2,14 +2,14 @@
 
 use bytes::Bytes;
 use quorate_client::Context;
-use quorate_server::view::text::{format_value, hex, rfc3339};
+use quorate_server::view::text_formats::{format_value, hex, rfc3339};
 use quorate_wire::{GetReply, Name, Version, WriteReply};
 
-use crate::cli::terminal::quoting::{program, quote, show_conflicts};
+use crate::cli::terminal::quoting::{program_path, quote, show_conflicts};
 
 /// Returns the two commands that read the siblings of a key and replace them with one value.
-fn resolve_commands(bucket: &str, name: &Name) -> [String; 2] {
-    let program = program();
+fn sibling_resolution_commands(bucket: &str, name: &Name) -> [String; 2] {
+    let program = program_path();
     let bucket = quote(bucket.as_bytes());
     // Make the name usable as command-line arguments: use hex if it contains a NUL byte, and put `--`
     // before a key that begins with a dash.
@@ -80,7 +80,7 @@ pub(super) fn write_reply_lines(bucket: &str, key: &Name, written: &WriteReply) 
         } else {
             format!("    {count} siblings now: this write had not seen the others")
         });
-        let [get, put] = resolve_commands(bucket, key);
+        let [get, put] = sibling_resolution_commands(bucket, key);
         lines.push(format!("to resolve:  {get}"));
         lines.push(format!("             {put}"));
     }
@@ -106,7 +106,10 @@ pub(super) fn get_reply_lines(bucket: &str, key: &Name, got: &GetReply) -> Vec<S
         return lines;
     }
     if got.siblings.len() > 1 {
-        lines.push(format!("to resolve:  {}", resolve_commands(bucket, key)[1]));
+        lines.push(format!(
+            "to resolve:  {}",
+            sibling_resolution_commands(bucket, key)[1]
+        ));
     } else if got
         .siblings
         .iter()

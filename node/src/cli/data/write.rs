@@ -3,12 +3,12 @@
 use std::{ffi::OsString, time::Duration};
 
 use quorate_client::{Client, Context, OpId, Put, Sites};
-use quorate_server::view::{data::WriteView, text::parse_duration};
+use quorate_server::view::{data::WriteView, text_formats::parse_duration};
 use quorate_wire::{ContentType, Name};
 
 use super::{
     key_args::KeyArgs,
-    last_context::{self, SavedContext, parse_context},
+    saved_contexts::{self, SavedContext, parse_context},
     text_output::{context_line, value_lines, write_reply_lines},
     write_options::{WriteOptions, send},
 };
@@ -16,7 +16,7 @@ use crate::cli::{
     failure::Failure,
     terminal::{
         input::{Encoding, ValueInput},
-        output::{Out, OutputFormat, note},
+        output::{Out, OutputFormat, print_note},
     },
 };
 
@@ -29,7 +29,7 @@ struct Expiry {
 }
 
 impl Expiry {
-    fn apply(&self, put: Put) -> Put {
+    fn apply_ttl(&self, put: Put) -> Put {
         match self.ttl {
             None => put,
             Some(ttl) => put.ttl(ttl),
@@ -64,14 +64,18 @@ impl PutArgs {
 
     pub(super) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
         let bucket = self.target.bucket.as_str();
-        let key = &self.target.name(&self.source.encoding)?;
-        let put = client.put(bucket, &key.key, self.source.value(self.value.as_deref())?);
+        let key = &self.target.decode_key_and_sort(&self.source.encoding)?;
+        let put = client.put(
+            bucket,
+            &key.key,
+            self.source.read_value(self.value.as_deref())?,
+        );
         let put = self
             .expiry
-            .apply(put.content_type(self.content_type.clone()));
+            .apply_ttl(put.content_type(self.content_type.clone()));
         let (put, seen) = self
             .options
-            .apply(put, |text| parse_context(text, client, bucket, key))?;
+            .apply_to_write(put, |text| parse_context(text, client, bucket, key))?;
         self.options.send(client, bucket, key, put, seen, out).await
     }
 }
@@ -100,10 +104,16 @@ impl PatchArgs {
 
     pub(super) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
         let bucket = self.target.bucket.as_str();
-        let key = &self.target.name(&self.source.encoding)?;
-        let patch = client.patch(bucket, &key.key, self.source.value(self.value.as_deref())?);
+        let key = &self.target.decode_key_and_sort(&self.source.encoding)?;
+        let patch = client.patch(
+            bucket,
+            &key.key,
+            self.source.read_value(self.value.as_deref())?,
+        );
         let parse = |text: &str| parse_context(text, client, bucket, key);
-        let (patch, seen) = self.options.apply(self.expiry.apply(patch), parse)?;
+        let (patch, seen) = self
+            .options
+            .apply_to_write(self.expiry.apply_ttl(patch), parse)?;
         self.options
             .send(client, bucket, key, patch, seen, out)
             .await
@@ -112,7 +122,7 @@ impl PatchArgs {
 
 /// Give a value a new time to live. This never undoes a put or a delete.
 #[derive(Debug, clap::Args)]
-pub(crate) struct RenewArgs {
+pub(crate) struct RenewTtlArgs {
     #[command(flatten)]
     target: KeyArgs,
     #[command(flatten)]
@@ -123,13 +133,13 @@ pub(crate) struct RenewArgs {
     expiry: Expiry,
 }
 
-impl RenewArgs {
+impl RenewTtlArgs {
     pub(super) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
         let bucket = self.target.bucket.as_str();
-        let key = &self.target.name(&self.encoding)?;
-        let renew = self.expiry.apply(client.bucket(bucket).renew(&key.key));
-        let (renew, _) =
-            (self.options).apply(renew, |text| parse_context(text, client, bucket, key))?;
+        let key = &self.target.decode_key_and_sort(&self.encoding)?;
+        let renew = self.expiry.apply_ttl(client.bucket(bucket).renew(&key.key));
+        let (renew, _) = (self.options)
+            .apply_to_write(renew, |text| parse_context(text, client, bucket, key))?;
         let written = send(renew.sort(&key.sort), self.options.op_id, "").await?;
         // In a siblings bucket the response includes the value. We print it, so its context is safe to save.
         let seen = if written.unread_context.is_some() {
@@ -137,7 +147,7 @@ impl RenewArgs {
         } else {
             SavedContext::Complete(Context::from_bytes(written.context.clone()))
         };
-        last_context::remember(client, bucket, key, &seen);
+        saved_contexts::save_context(client, bucket, key, &seen);
         out.print(WriteView::new(bucket, key, &written), || {
             let mut lines = write_reply_lines(bucket, key, &written);
             let values = written
@@ -173,7 +183,7 @@ pub(crate) struct DeleteArgs {
 
 impl DeleteArgs {
     pub(super) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
-        let key = self.target.name(&self.encoding)?;
+        let key = self.target.decode_key_and_sort(&self.encoding)?;
         self.options
             .delete(client, &self.target.bucket, &key, self.blind, out)
             .await?;
@@ -183,7 +193,9 @@ impl DeleteArgs {
             && out.format() == OutputFormat::Table
             && items.next().await.is_some_and(|item| item.is_ok())
         {
-            note("the key still has items with sort keys; use `items --delete` to delete them");
+            print_note(
+                "the key still has items with sort keys; use `items --delete` to delete them",
+            );
         }
         Ok(())
     }
@@ -219,7 +231,7 @@ pub(crate) struct IncrementArgs {
 impl IncrementArgs {
     pub(super) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
         let bucket = &self.target.bucket;
-        let key = &self.target.name(&self.encoding)?;
+        let key = &self.target.decode_key_and_sort(&self.encoding)?;
         let mut write = client
             .bucket(bucket)
             .increment(&key.key, self.by)
@@ -266,8 +278,8 @@ impl AppendArgs {
 
     pub(super) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
         let bucket = &self.target.bucket;
-        let key = &self.target.name(&self.source.encoding)?;
-        let value = self.source.value(self.value.as_deref())?;
+        let key = &self.target.decode_key_and_sort(&self.source.encoding)?;
+        let value = self.source.read_value(self.value.as_deref())?;
         let write = client
             .bucket(bucket)
             .append(&key.key, value)
@@ -281,7 +293,7 @@ impl AppendArgs {
 
 /// Names a member of a set.
 #[derive(Debug, clap::Args)]
-pub(crate) struct MemberArgs {
+pub(crate) struct SetMemberArgs {
     /// A sorted bucket.
     bucket: String,
     /// The set's key.
@@ -296,27 +308,41 @@ pub(crate) struct MemberArgs {
     options: WriteOptions,
 }
 
-impl MemberArgs {
-    fn name(&self) -> Result<Name, Failure> {
+impl SetMemberArgs {
+    fn decode_key_and_member(&self) -> Result<Name, Failure> {
         Ok(Name::new(
-            self.encoding.bytes(&self.key)?,
-            self.encoding.bytes(&self.member)?,
+            self.encoding.decode_argument(&self.key)?,
+            self.encoding.decode_argument(&self.member)?,
         ))
     }
 
-    pub(super) async fn add(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
+    pub(super) async fn add_set_member(
+        &self,
+        client: &Client,
+        out: &mut Out,
+    ) -> Result<(), Failure> {
         let bucket = self.bucket.as_str();
-        let key = &self.name()?;
+        let key = &self.decode_key_and_member()?;
         let add = client.add(bucket, &key.key, &key.sort);
         let (add, seen) = self
             .options
-            .apply(add, |text| parse_context(text, client, bucket, key))?;
+            .apply_to_write(add, |text| parse_context(text, client, bucket, key))?;
         self.options.send(client, bucket, key, add, seen, out).await
     }
 
-    pub(super) async fn remove(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
+    pub(super) async fn remove_set_member(
+        &self,
+        client: &Client,
+        out: &mut Out,
+    ) -> Result<(), Failure> {
         self.options
-            .delete(client, &self.bucket, &self.name()?, false, out)
+            .delete(
+                client,
+                &self.bucket,
+                &self.decode_key_and_member()?,
+                false,
+                out,
+            )
             .await
     }
 }

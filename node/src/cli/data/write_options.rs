@@ -6,12 +6,12 @@ use quorate_wire::{ErrorCode, Mode, Name, Version, WriteReply};
 use serde_json::json;
 
 use super::{
-    last_context::{self, SavedContext, parse_context},
+    saved_contexts::{self, SavedContext, parse_context},
     text_output::{context_line, merged_document, value_lines, write_reply_lines},
 };
 use crate::cli::{
     failure::Failure,
-    terminal::{output::Out, quoting::show_name},
+    terminal::{output::Out, quoting::show_key_and_sort},
 };
 
 /// The options of all writes.
@@ -59,7 +59,7 @@ pub(crate) struct WriteOptions {
 impl WriteOptions {
     /// Applies these command-line options to a put or a delete, and returns it together with the
     /// causal context from `--context`. The callback `context` parses a context's text.
-    pub(super) fn apply<Kind>(
+    pub(super) fn apply_to_write<Kind>(
         &self,
         mut write: Write<Kind>,
         context: impl Fn(&str) -> Result<Option<Context>, Failure>,
@@ -109,7 +109,7 @@ impl WriteOptions {
             &context.unwrap_or_default(),
         )
         .await?;
-        last_context::remember(client, bucket, key, &context_to_save(&written));
+        saved_contexts::save_context(client, bucket, key, &context_to_save(&written));
         out.print(WriteView::new(bucket, key, &written), || {
             let mut lines = write_reply_lines(bucket, key, &written);
             lines.extend(value_lines(merged_document(&written).into_iter()));
@@ -138,12 +138,12 @@ impl WriteOptions {
         let client = planned.as_ref().unwrap_or(client);
         // Read the key here instead of in the client library, so that an error can show the context.
         let delete = raw::without_implicit_context(client.delete(bucket, &key.key));
-        let (mut delete, mut seen) = self.apply(delete, |text| {
+        let (mut delete, mut seen) = self.apply_to_write(delete, |text| {
             let context = parse_context(text, client, bucket, key)?;
             // Fail if `--context last` finds no context. The delete would otherwise read the key
             // itself, and remove versions that the user has never seen.
             context.map(Some).ok_or_else(|| {
-                let key = show_name(key);
+                let key = show_key_and_sort(key);
                 let message = format!(
                     "your last request for key {key} found no value, so there is nothing to \
                      delete; read the key again first"

@@ -15,21 +15,21 @@ use std::{
 use quorate_ring::{MAIN_SITE, Member, SiteCounts};
 use quorate_server::{
     config::{EngineSetting, MemberConfig},
-    dev::partition::PartitionSides,
+    simulated_network::partition::PartitionSides,
 };
 use quorate_wire::ErrorCode;
 
 use super::{
-    network,
-    node::{DevNode, by_site},
+    network_partition,
+    node::{DevNode, group_by_site},
 };
 use crate::cli::{
     failure::Failure,
     files::replace_file,
-    nodes::{
-        config_text::{self, site_setting},
+    node_setup::{
         dev_options::DevTopology,
         pki,
+        toml_snippets::{self, site_setting},
     },
 };
 
@@ -51,7 +51,7 @@ struct NodePorts {
 
 /// Returns how many nodes each site has. `None` if no node has a site.
 fn site_counts(nodes: &[DevNode]) -> Option<SiteCounts> {
-    let counts = by_site(nodes)
+    let counts = group_by_site(nodes)
         .into_iter()
         .map(|(site, own)| format!("{site}={}", own.len()));
     let counts = counts.collect::<Vec<_>>().join(",").parse().ok();
@@ -62,7 +62,7 @@ fn site_counts(nodes: &[DevNode]) -> Option<SiteCounts> {
 fn delay_setting(delay: Option<Duration>) -> String {
     delay.map_or_else(String::new, |delay| {
         let ms = delay.as_millis();
-        let file = network::SITES_FILE;
+        let file = network_partition::SITES_FILE;
         format!("dev_delay = {{ each_way = \"{ms}ms\", sites_file = \"../{file}\" }}\n")
     })
 }
@@ -71,7 +71,7 @@ fn engine_setting(engine: Option<EngineSetting>) -> String {
     engine.map_or_else(String::new, |engine| format!("engine = \"{}\"\n", engine.0))
 }
 
-fn origins_setting(origins: &[String]) -> String {
+fn cors_origins_setting(origins: &[String]) -> String {
     if origins.is_empty() {
         return String::new();
     }
@@ -80,7 +80,7 @@ fn origins_setting(origins: &[String]) -> String {
 
 impl DevTopology {
     /// Checks that the options agree with an existing dev cluster, whose nodes, ports and zones are fixed.
-    pub(super) fn check(&self, nodes: &[DevNode]) -> Result<(), Failure> {
+    pub(super) fn check_matches_existing(&self, nodes: &[DevNode]) -> Result<(), Failure> {
         let zones = nodes.iter().map(|node| &node.zone);
         let zones = zones.collect::<BTreeSet<_>>().len();
         let first = &nodes[0];
@@ -177,18 +177,18 @@ impl DevTopology {
             .unwrap_or(3)
     }
 
-    fn site(&self, number: u16) -> &str {
+    fn site_of_node(&self, number: u16) -> &str {
         let sites = self.sites.iter().flat_map(SiteCounts::iter);
         let mut node_sites =
             sites.flat_map(|(site, count)| std::iter::repeat_n(site, count.into()));
         node_sites.nth(usize::from(number) - 1).unwrap_or(MAIN_SITE)
     }
 
-    fn zone(&self, number: u16) -> String {
+    fn zone_of_node(&self, number: u16) -> String {
         format!("z{}", (number - 1) % self.zones.unwrap_or(1) + 1)
     }
 
-    fn ports(&self, number: u16) -> Result<NodePorts, Failure> {
+    fn ports_of_node(&self, number: u16) -> Result<NodePorts, Failure> {
         let port = |base: u16| {
             let port = base.checked_add(number - 1);
             let message = || {
@@ -247,33 +247,37 @@ impl DevDirectory {
     }
 
     pub(super) fn open(dir: &Path) -> Result<Self, Failure> {
-        DevNode::all(dir)?;
+        DevNode::read_all_nodes(dir)?;
         Ok(Self {
             dir: dir.to_owned(),
         })
     }
 
     /// The bearer token for HTTP, created on first use.
-    pub(super) fn token(dir: &Path) -> Result<String, Failure> {
+    pub(super) fn read_or_create_token(dir: &Path) -> Result<String, Failure> {
         let path = dir.join(TOKEN_FILE);
         if !path.exists() {
-            let token =
-                pki::issue_token(&dir.join("ca"), &pki::UserArgs::admin("dev-admin"), None)?.text;
-            pki::write_new(&path, &format!("{token}\n"), 0o600)?;
+            let token = pki::issue_token(
+                &dir.join("ca"),
+                &pki::UserArgs::admin_user("dev-admin"),
+                None,
+            )?
+            .text;
+            pki::write_new_file(&path, &format!("{token}\n"), 0o600)?;
         }
         Ok(fs::read_to_string(path)?.trim().to_owned())
     }
 
     /// Removes the cluster with all its data. The empty directory remains.
     pub(super) fn remove(&self) -> Result<(), Failure> {
-        clear(&self.dir)
+        remove_cluster_files(&self.dir)
     }
 
     /// Creates the files of a new cluster.
-    pub(super) fn create(dir: &Path, shape: &DevTopology) -> Result<Self, Failure> {
+    pub(super) fn create(dir: &Path, topology: &DevTopology) -> Result<Self, Failure> {
         let marker = dir.join(INCOMPLETE_MARKER);
         if marker.exists() {
-            clear(dir)?;
+            remove_cluster_files(dir)?;
         }
         let mut entries = fs::read_dir(dir)?.filter_map(Result::ok);
         if let Some(entry) = entries.find(|entry| entry.file_name() != LOCK_FILE) {
@@ -284,64 +288,64 @@ impl DevDirectory {
             );
             return Err(Failure::usage(message));
         }
-        if shape.node_count() > NODES_MAX {
+        if topology.node_count() > NODES_MAX {
             return Err(Failure::usage(format!(
                 "a dev cluster can be created with at most {NODES_MAX} nodes"
             )));
         }
-        shape.ports(shape.node_count())?;
+        topology.ports_of_node(topology.node_count())?;
         File::create(&marker)?;
         pki::write_gitignore(dir, "*")?;
-        let layout = Self {
+        let directory = Self {
             dir: dir.to_owned(),
         };
-        match layout.write_files(shape) {
+        match directory.write_files(topology) {
             Ok(()) => {
                 fs::remove_file(&marker)?;
-                Ok(layout)
+                Ok(directory)
             }
             Err(failure) => {
                 // Ignore an error of the removal: the original failure matters more.
-                let _ = layout.remove();
+                let _ = directory.remove();
                 Err(failure)
             }
         }
     }
 
-    fn write_files(&self, shape: &DevTopology) -> Result<(), Failure> {
+    fn write_files(&self, topology: &DevTopology) -> Result<(), Failure> {
         let ca = self.dir.join("ca");
         pki::create_ca(&ca, "dev", None)?;
         let mut members = String::new();
-        for number in 1..=shape.node_count() {
-            let port = shape.ports(number)?.quic;
-            members.push_str(&config_text::member(&MemberConfig {
+        for number in 1..=topology.node_count() {
+            let port = topology.ports_of_node(number)?.quic;
+            members.push_str(&toml_snippets::member_entry(&MemberConfig {
                 name: format!("n{number}"),
                 address: format!("127.0.0.1:{port}"),
-                site: shape.site(number).to_owned(),
-                zone: shape.zone(number),
+                site: topology.site_of_node(number).to_owned(),
+                zone: topology.zone_of_node(number),
                 weight: 1,
             }));
         }
         let cluster = format!("\n[cluster]\nname = \"dev\"\npartitions = 256\n{members}");
-        for number in 1..=shape.node_count() {
+        for number in 1..=topology.node_count() {
             self.create_node(
                 number,
-                shape.ports(number)?,
-                &shape.zone(number),
+                topology.ports_of_node(number)?,
+                &topology.zone_of_node(number),
                 &format!(
                     "{}{}{}{}redis_multi = \"{}\"\n",
-                    engine_setting(shape.engine),
-                    site_setting(shape.site(number)),
-                    delay_setting(shape.delay),
-                    origins_setting(shape.http_origins.as_deref().unwrap_or_default()),
-                    shape.redis_multi.as_deref().unwrap_or("refuse")
+                    engine_setting(topology.engine),
+                    site_setting(topology.site_of_node(number)),
+                    delay_setting(topology.delay),
+                    cors_origins_setting(topology.http_origins.as_deref().unwrap_or_default()),
+                    topology.redis_multi.as_deref().unwrap_or("refuse")
                 ),
                 &cluster,
             )?;
         }
-        pki::issue_client(
+        pki::issue_client_certificate(
             &ca,
-            &pki::UserArgs::admin("dev-admin"),
+            &pki::UserArgs::admin_user("dev-admin"),
             &self.dir.join("client"),
             None,
         )?;
@@ -361,10 +365,10 @@ impl DevDirectory {
         let home = self.dir.join(format!("node{number}"));
         let hosts = ["127.0.0.1".to_owned(), "localhost".to_owned()];
         let ca = self.dir.join("ca");
-        pki::issue_node(&ca, &hosts, &home.join("tls"), &format!("n{number}"), None)?;
+        pki::issue_node_certificate(&ca, &hosts, &home.join("tls"), &format!("n{number}"), None)?;
         let NodePorts { quic, http, redis } = ports;
-        let cut = network::CUT_FILE;
-        let tls = config_text::TLS_SECTION;
+        let cut = network_partition::CUT_FILE;
+        let tls = toml_snippets::TLS_SECTION;
         let text = format!(
             "name = \"n{number}\"\nlisten = \"127.0.0.1:{quic}\"\n\
              http = \"127.0.0.1:{http}\"\nredis = \"127.0.0.1:{redis}\"\n\
@@ -378,9 +382,10 @@ impl DevDirectory {
     /// Writes the files that list the nodes, including a client profile per site if there are several.
     /// `client.toml` lists the first site's nodes but sets no `site`, so that `--node` can reach any node.
     fn write_node_lists(&self) -> Result<(), Failure> {
-        let nodes = DevNode::all(&self.dir)?;
-        let sites = by_site(&nodes);
-        let profile = |own: &[&DevNode]| config_text::profile(own.iter().map(|node| node.quic));
+        let nodes = DevNode::read_all_nodes(&self.dir)?;
+        let sites = group_by_site(&nodes);
+        let profile =
+            |own: &[&DevNode]| toml_snippets::client_profile(own.iter().map(|node| node.quic));
         if nodes[0].delay.is_some() {
             let mut groups = BTreeMap::<_, Vec<_>>::new();
             for node in &nodes {
@@ -392,11 +397,15 @@ impl DevDirectory {
                 groups.entry(group).or_default().push(node.quic);
             }
             let text = PartitionSides(groups.into_values().collect()).to_string();
-            replace_file(&self.dir.join(network::SITES_FILE), text.as_bytes(), 0o644)?;
+            replace_file(
+                &self.dir.join(network_partition::SITES_FILE),
+                text.as_bytes(),
+                0o644,
+            )?;
         }
         for (site, own) in sites.iter().filter(|_| sites.len() > 1) {
             let text = format!("{}site = \"{site}\"\n", profile(own));
-            fs::write(self.dir.join(Self::profile_of(site)), text)?;
+            fs::write(self.dir.join(Self::site_profile_file_name(site)), text)?;
         }
         Ok(fs::write(
             self.dir.join(PROFILE_FILE),
@@ -405,18 +414,18 @@ impl DevDirectory {
     }
 
     /// Returns the file name of the profile for the clients of a site.
-    pub(super) fn profile_of(site: &str) -> String {
+    pub(super) fn site_profile_file_name(site: &str) -> String {
         format!("client-{site}.toml")
     }
 
     /// Creates the files of one more node, which joins the cluster through the existing nodes.
-    pub(super) fn add(&self, site: Option<&str>) -> Result<DevNode, Failure> {
-        let nodes = DevNode::all(&self.dir)?;
+    pub(super) fn add_node(&self, site: Option<&str>) -> Result<DevNode, Failure> {
+        let nodes = DevNode::read_all_nodes(&self.dir)?;
         let first = &nodes[0];
         let site = site.unwrap_or(&first.site);
         // Validate the site name, because it is used in configuration files and in a file name.
         Member::new(&first.name, &first.quic.to_string(), &first.zone, 1)
-            .and_then(|member| member.in_site(site))
+            .and_then(|member| member.with_site(site))
             .map_err(|error| Failure::usage(error.to_string()))?;
         let count = u16::try_from(nodes.len()).unwrap_or(u16::MAX);
         let port = |first: u16| {
@@ -441,7 +450,7 @@ impl DevDirectory {
             engine_setting(first.engine),
             site_setting(site),
             delay_setting(first.delay),
-            origins_setting(&first.http_origins),
+            cors_origins_setting(&first.http_origins),
             addresses.join(", "),
             first.redis_multi
         );
@@ -450,17 +459,17 @@ impl DevDirectory {
         DevNode::from_config(&self.dir, count + 1)
     }
 
-    /// Reverts [`add`](Self::add): removes the new node from the dev cluster's files.
-    pub(super) fn undo_add(&self, node: &DevNode) -> Result<(), Failure> {
-        fs::remove_dir_all(node.home())?;
+    /// Reverts [`add_node`](Self::add_node): removes the new node from the dev cluster's files.
+    pub(super) fn undo_add_node(&self, node: &DevNode) -> Result<(), Failure> {
+        fs::remove_dir_all(node.directory())?;
         // Remove the site's profile. It is recreated below if the site still has nodes.
-        let _ = fs::remove_file(self.dir.join(Self::profile_of(&node.site)));
+        let _ = fs::remove_file(self.dir.join(Self::site_profile_file_name(&node.site)));
         self.write_node_lists()
     }
 }
 
 /// Removes all files of a dev cluster. `client.toml` goes first, which marks the directory as incomplete.
-fn clear(dir: &Path) -> Result<(), Failure> {
+fn remove_cluster_files(dir: &Path) -> Result<(), Failure> {
     let profile = dir.join(PROFILE_FILE);
     if profile.exists() {
         File::create(dir.join(INCOMPLETE_MARKER))?;

@@ -16,7 +16,7 @@ use nix::{
     unistd::Pid,
 };
 use quorate_ring::MAIN_SITE;
-use quorate_server::{config::EngineSetting, view::text::parse_duration};
+use quorate_server::{config::EngineSetting, view::text_formats::parse_duration};
 use quorate_wire::{ConditionKind, ErrorCode};
 
 use crate::cli::failure::Failure;
@@ -39,7 +39,7 @@ const CONFIG_ENV_VARS: [&str; 9] = [
 ];
 
 /// Returns each site with its nodes, in the order of their numbers.
-pub(super) fn by_site(nodes: &[DevNode]) -> Vec<(&str, Vec<&DevNode>)> {
+pub(super) fn group_by_site(nodes: &[DevNode]) -> Vec<(&str, Vec<&DevNode>)> {
     let mut sites: Vec<(&str, Vec<&DevNode>)> = Vec::new();
     for node in nodes {
         match sites.iter_mut().find(|(site, _)| *site == node.site) {
@@ -74,7 +74,7 @@ pub(super) struct DevNode {
 }
 
 impl DevNode {
-    pub(super) fn all(dir: &Path) -> Result<Vec<Self>, Failure> {
+    pub(super) fn read_all_nodes(dir: &Path) -> Result<Vec<Self>, Failure> {
         let mut nodes = Vec::new();
         while let Ok(number) = u16::try_from(nodes.len() + 1)
             && dir.join(format!("node{number}/node.toml")).exists()
@@ -90,7 +90,7 @@ impl DevNode {
 
     /// Returns the node with this number, or an error if there is none.
     pub(super) fn by_number(dir: &Path, number: u16) -> Result<Self, Failure> {
-        let nodes = Self::all(dir)?;
+        let nodes = Self::read_all_nodes(dir)?;
         let count = u16::try_from(nodes.len()).unwrap_or(u16::MAX);
         if !(1..=count).contains(&number) {
             let dir = dir.display();
@@ -145,7 +145,7 @@ impl DevNode {
     }
 
     /// The node's directory.
-    pub(super) fn home(&self) -> &Path {
+    pub(super) fn directory(&self) -> &Path {
         &self.dir
     }
 
@@ -191,7 +191,7 @@ impl DevNode {
     }
 
     /// Checks that the node's ports are free, to report a conflict before any process starts.
-    pub(super) fn check_ports(&self) -> Result<(), Failure> {
+    pub(super) fn check_ports_free(&self) -> Result<(), Failure> {
         let quic = UdpSocket::bind(self.quic).map(drop);
         let http = TcpListener::bind(self.http).map(drop);
         let redis = TcpListener::bind(self.redis).map(drop);
@@ -247,7 +247,7 @@ impl DevNode {
     }
 
     pub(super) async fn wait_ready(&self) -> Result<(), Failure> {
-        const PID_MISSES_MAX: u32 = 50;
+        const PID_LOOKUP_FAILURES_MAX: u32 = 50;
         let mut misses = 0;
         let deadline = Instant::now() + READY_TIMEOUT;
         while Instant::now() < deadline {
@@ -256,8 +256,8 @@ impl DevNode {
             }
             // Tolerate brief misses: a node that re-executes itself for a rebuild is not found during `exec`.
             misses = if self.pid().is_none() { misses + 1 } else { 0 };
-            if misses == PID_MISSES_MAX {
-                return Err(self.exit_failure());
+            if misses == PID_LOOKUP_FAILURES_MAX {
+                return Err(self.exit_error_from_log());
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
@@ -281,7 +281,7 @@ impl DevNode {
         self.dir.join("node.log").display().to_string()
     }
 
-    fn exit_failure(&self) -> Failure {
+    fn exit_error_from_log(&self) -> Failure {
         let text = fs::read_to_string(self.dir.join("node.log")).unwrap_or_default();
         let mut last = text.lines().rev();
         let newest = last.clone().next().unwrap_or_default();
@@ -314,7 +314,7 @@ impl DevNode {
         probe().unwrap_or(false)
     }
 
-    pub(super) async fn run_action(&self, action: &str) -> Result<(), Failure> {
+    pub(super) async fn run_process_action(&self, action: &str) -> Result<(), Failure> {
         let running = || {
             let gone = || Failure::usage(format!("{} is not running", self.name));
             self.pid().ok_or_else(gone)
@@ -322,9 +322,9 @@ impl DevNode {
         match action {
             "start" => {
                 match self.pid() {
-                    Some(pid) => signal(pid, "CONT")?,
+                    Some(pid) => send_signal(pid, "CONT")?,
                     None => {
-                        self.check_ports()?;
+                        self.check_ports_free()?;
                         self.spawn()?;
                     }
                 }
@@ -332,8 +332,8 @@ impl DevNode {
             }
             "stop" => running().and_then(|_| self.terminate("TERM")),
             "kill" => running().and_then(|_| self.terminate("KILL")),
-            "pause" => signal(running()?, "STOP"),
-            "resume" => signal(running()?, "CONT"),
+            "pause" => send_signal(running()?, "STOP"),
+            "resume" => send_signal(running()?, "CONT"),
             other => Err(Failure::usage(format!(
                 "{other:?} is not an action: use kill, start, pause, resume or stop"
             ))),
@@ -345,8 +345,8 @@ impl DevNode {
         let Some(pid) = self.pid() else {
             return false;
         };
-        signal(pid, "CONT")
-            .and_then(|()| signal(pid, "TERM"))
+        send_signal(pid, "CONT")
+            .and_then(|()| send_signal(pid, "TERM"))
             .is_ok()
     }
 
@@ -356,12 +356,12 @@ impl DevNode {
         let Some(pid) = self.pid() else {
             return Ok(());
         };
-        signal(pid, "CONT")?;
-        signal(pid, signal_name)?;
+        send_signal(pid, "CONT")?;
+        send_signal(pid, signal_name)?;
         let deadline = Instant::now() + STOP_TIMEOUT;
         while self.runs_as_pid(pid) {
             if Instant::now() > deadline {
-                signal(pid, "KILL")?;
+                send_signal(pid, "KILL")?;
             }
             std::thread::sleep(Duration::from_millis(10));
         }
@@ -388,7 +388,7 @@ fn has_ended(pid: u32) -> bool {
 }
 
 /// Sends a signal, such as `KILL`. Succeeds if the process has already exited.
-fn signal(pid: u32, name: &str) -> Result<(), Failure> {
+fn send_signal(pid: u32, name: &str) -> Result<(), Failure> {
     let send = |signal: Signal| kill(Pid::from_raw(pid.cast_signed()), signal);
     if matches!(
         format!("SIG{name}").parse().and_then(send),

@@ -8,23 +8,23 @@ use std::{fs, io};
 use clap::{Command as Grammar, CommandFactory as _};
 use serde_json::json;
 
-use super::groups;
+use super::command_groups;
 use crate::cli::{
+    arguments::{Cli, Command, ManualCommand},
     cluster::{ClusterCommand, RingCommand},
-    examples::examples_of,
     failure::Failure,
-    grammar::{Cli, Command, ManualCommand},
-    terminal::output::{Out, note},
+    help_examples::extract_examples,
+    terminal::output::{Out, print_note},
 };
 
 /// Returns the grammar of the command line, with its help texts.
-pub(crate) fn grammar() -> Grammar {
-    groups::with_grouped_help(Cli::command())
+pub(crate) fn build_clap_command() -> Grammar {
+    command_groups::with_grouped_help(Cli::command())
 }
 
 /// Returns the error for an unknown command, which suggests the most similar one. `None` if the
 /// command exists.
-pub(crate) fn unknown_command(command: &Command) -> Option<Failure> {
+pub(crate) fn unknown_command_error(command: &Command) -> Option<Failure> {
     let (group, words) = if let Command::Other(words) = command {
         ("", words)
     } else if let Command::Cluster(ClusterCommand::Ring(RingCommand::Other(words))) = command {
@@ -49,10 +49,12 @@ fn closest_command(group: &str, word: &str) -> Option<String> {
         "" => &grammar,
         group => grammar.find_subcommand(group)?,
     };
-    let near = commands(outer, "").into_iter().map(|(path, command)| {
-        let depth = path.matches(' ').count();
-        (strsim::osa_distance(command.get_name(), word), depth, path)
-    });
+    let near = visible_subcommands(outer, "")
+        .into_iter()
+        .map(|(path, command)| {
+            let depth = path.matches(' ').count();
+            (strsim::osa_distance(command.get_name(), word), depth, path)
+        });
     // Suggest the command with the smallest edit distance; among equals, the one with the shortest full name.
     let (change, _, path) = near.min()?;
     // Suggest it only if at most a third of the letters differ.
@@ -60,12 +62,12 @@ fn closest_command(group: &str, word: &str) -> Option<String> {
 }
 
 /// All visible commands below `outer`, each with its path, in the order of the help texts.
-fn commands<'a>(outer: &'a Grammar, path: &str) -> Vec<(String, &'a Grammar)> {
+fn visible_subcommands<'a>(outer: &'a Grammar, path: &str) -> Vec<(String, &'a Grammar)> {
     let mut found = Vec::new();
     for inner in outer.get_subcommands().filter(|inner| !inner.is_hide_set()) {
         let path = format!("{path} {}", inner.get_name());
         found.push((path.trim_start().to_owned(), inner));
-        found.extend(commands(inner, &path));
+        found.extend(visible_subcommands(inner, &path));
     }
     found
 }
@@ -76,14 +78,14 @@ impl ManualCommand {
             Self::Cheat => print_cheat_sheet(out),
             Self::Completions { shell } => {
                 let mut script = Vec::new();
-                clap_complete::generate(*shell, &mut grammar(), "quorate", &mut script);
-                out.bytes(&script)
+                clap_complete::generate(*shell, &mut build_clap_command(), "quorate", &mut script);
+                out.write_bytes(&script)
             }
             Self::Man { dir } => {
-                fs::create_dir_all(dir).map_err(|error| write_failure(dir, &error))?;
-                let written = clap_mangen::generate_to(grammar(), dir);
-                written.map_err(|error| write_failure(dir, &error))?;
-                note(&format!(
+                fs::create_dir_all(dir).map_err(|error| cannot_write_error(dir, &error))?;
+                let written = clap_mangen::generate_to(build_clap_command(), dir);
+                written.map_err(|error| cannot_write_error(dir, &error))?;
+                print_note(&format!(
                     "wrote the manual to {0}; man {0}/quorate.1 shows the first page",
                     dir.display()
                 ));
@@ -93,24 +95,24 @@ impl ManualCommand {
     }
 }
 
-fn write_failure(dir: &std::path::Path, error: &io::Error) -> Failure {
+fn cannot_write_error(dir: &std::path::Path, error: &io::Error) -> Failure {
     Failure::usage(format!("cannot write to {}: {error}", dir.display()))
 }
 
 /// Prints the description of each command, followed by its examples.
 fn print_cheat_sheet(out: &mut Out) -> Result<(), Failure> {
-    let grammar = grammar();
-    out.begin_items();
-    for (name, command) in commands(&grammar, "") {
+    let grammar = build_clap_command();
+    out.begin_item_stream();
+    for (name, command) in visible_subcommands(&grammar, "") {
         let about = command.get_about();
         let about = about.map(ToString::to_string).unwrap_or_default();
-        for (at, text) in examples_of(command).iter().enumerate() {
+        for (at, text) in extract_examples(command).iter().enumerate() {
             let title = if at == 0 {
                 format!("{about}\n")
             } else {
                 String::new()
             };
-            out.item(
+            out.print_item(
                 || json!({ "command": name, "example": text, "about": about }),
                 || format!("{title}    {text}"),
             )?;
@@ -165,7 +167,7 @@ mod tests {
         for text in documented {
             let words = shlex::split(&text).unwrap();
             let cli = Cli::try_parse_from(words).unwrap_or_else(|e| panic!("{text}: {e}"));
-            assert!(unknown_command(&cli.command).is_none(), "{text}");
+            assert!(unknown_command_error(&cli.command).is_none(), "{text}");
         }
     }
 
@@ -185,23 +187,23 @@ mod tests {
 
     #[test]
     fn every_command_has_help_example() {
-        let grammar = grammar();
-        let found = commands(&grammar, "");
+        let grammar = build_clap_command();
+        let found = visible_subcommands(&grammar, "");
         assert!(found.len() > 40);
         for (name, command) in found {
             let is_group = command.is_subcommand_required_set();
-            assert_eq!(examples_of(command).is_empty(), is_group, "{name}");
+            assert_eq!(extract_examples(command).is_empty(), is_group, "{name}");
         }
     }
 
     #[test]
     fn help_examples_parse_as_their_own_command() {
-        for (name, command) in commands(&grammar(), "") {
-            for text in examples_of(command) {
+        for (name, command) in visible_subcommands(&build_clap_command(), "") {
+            for text in extract_examples(command) {
                 let text = text.split(" > ").next().unwrap();
                 let cli = Cli::try_parse_from(text.split(' '));
                 let cli = cli.unwrap_or_else(|error| panic!("{error}"));
-                assert!(unknown_command(&cli.command).is_none(), "{text}");
+                assert!(unknown_command_error(&cli.command).is_none(), "{text}");
                 assert!(text.contains(&name), "{text} is no example of {name}");
             }
         }

@@ -6,14 +6,14 @@ use std::{
 };
 
 use quorate_client::Client;
-use quorate_server::view::text::format_size;
+use quorate_server::view::text_formats::format_size;
 use quorate_wire::{CompactionStatus, ErrorCode};
 use serde_json::{Value, json};
 
 use crate::cli::{
     failure::Failure,
     terminal::{
-        output::{Out, note},
+        output::{Out, print_note},
         table::{
             Column::{Left, Right},
             table,
@@ -68,16 +68,16 @@ impl NodeCompaction {
 
     /// Returns why the compaction has failed on this node. `None` if it has succeeded or is still
     /// running.
-    fn failure(&self) -> Option<&str> {
+    fn failure_reason(&self) -> Option<&str> {
         if self.has_ended() {
             return self.status.failure.as_deref();
         }
         (self.responded_at.elapsed() > RESPONSE_TIMEOUT).then_some("it is not responding")
     }
 
-    fn row(&self) -> [String; 4] {
+    fn table_row(&self) -> [String; 4] {
         let CompactionStatus { node, percent, .. } = &self.status;
-        let step = if self.failure().is_some() {
+        let step = if self.failure_reason().is_some() {
             "failed".to_owned()
         } else if self.has_ended() {
             "done".to_owned()
@@ -93,21 +93,21 @@ impl NodeCompaction {
         [node.clone(), step, before, now]
     }
 
-    fn json(&self) -> Value {
+    fn to_json(&self) -> Value {
         json!({
-            "node": self.status.node, "done": self.has_ended() && self.failure().is_none(),
+            "node": self.status.node, "done": self.has_ended() && self.failure_reason().is_none(),
             "bytes_before": self.bytes_before, "bytes": self.status.disk_bytes,
-            "failure": self.failure(),
+            "failure": self.failure_reason(),
         })
     }
 }
 
-fn lines(nodes: &BTreeMap<String, NodeCompaction>) -> Vec<String> {
+fn progress_table(nodes: &BTreeMap<String, NodeCompaction>) -> Vec<String> {
     let columns = [Left("NODE"), Left("STEP"), Right("BEFORE"), Right("NOW")];
-    let mut lines = table(columns, nodes.values().map(NodeCompaction::row));
+    let mut lines = table(columns, nodes.values().map(NodeCompaction::table_row));
     for (name, node) in nodes {
         lines.extend(
-            node.failure()
+            node.failure_reason()
                 .map(|why| format!("{name} is not compacted: {why}")),
         );
     }
@@ -147,13 +147,13 @@ impl CompactArgs {
             }
             start = needs_request;
             let json =
-                json!({ "nodes": nodes.values().map(NodeCompaction::json).collect::<Vec<_>>() });
-            let has_failed = |node: &NodeCompaction| node.failure().is_some();
+                json!({ "nodes": nodes.values().map(NodeCompaction::to_json).collect::<Vec<_>>() });
+            let has_failed = |node: &NodeCompaction| node.failure_reason().is_some();
             if nodes
                 .values()
                 .all(|node| node.has_ended() || has_failed(node))
             {
-                out.print(json, || lines(&nodes))?;
+                out.print(json, || progress_table(&nodes))?;
                 return Ok(u8::from(nodes.values().any(has_failed)));
             }
             if Instant::now() >= until {
@@ -162,9 +162,9 @@ impl CompactArgs {
                 failure.details = json;
                 return Err(failure);
             }
-            let lines = lines(&nodes);
+            let lines = progress_table(&nodes);
             if lines != printed {
-                note(&lines.join("\n"));
+                print_note(&lines.join("\n"));
                 printed = lines;
             }
             tokio::time::sleep(POLL_INTERVAL).await;

@@ -1,7 +1,7 @@
 //! `quorate hints`: shows the hints that nodes keep for each other.
 
 use quorate_client::Client;
-use quorate_server::view::text::{format_duration, format_size};
+use quorate_server::view::text_formats::{format_duration, format_size};
 use quorate_wire::{HintStatus, HintsReport};
 use serde_json::{Value, json};
 
@@ -31,7 +31,7 @@ impl HintsArgs {
             let reply = client.admin().hints().await?;
             Ok(RenderedOutput {
                 json: hints_json(&reply),
-                lines: lines(&reply),
+                lines: hints_table(&reply),
             })
         };
         if self.watch {
@@ -43,7 +43,7 @@ impl HintsArgs {
 }
 
 /// The seconds until all hints are delivered, at the present rate.
-fn seconds_left(hints: &HintStatus) -> Option<u64> {
+fn delivery_eta_seconds(hints: &HintStatus) -> Option<u64> {
     (hints.count * 60).checked_div(hints.per_minute)
 }
 
@@ -52,7 +52,7 @@ fn hints_json(reply: &HintsReport) -> Value {
         json!({
             "holder": hints.holder, "owner": hints.owner, "count": hints.count,
             "bytes": hints.bytes, "oldest_seconds": hints.oldest_ms / 1_000,
-            "per_minute": hints.per_minute, "seconds_left": seconds_left(hints),
+            "per_minute": hints.per_minute, "seconds_left": delivery_eta_seconds(hints),
             "trouble": hints.trouble.as_deref().unwrap_or_default(),
         })
     };
@@ -61,7 +61,7 @@ fn hints_json(reply: &HintsReport) -> Value {
     json!({ "total": total, "hints": rows, "reasons": reply.reasons })
 }
 
-fn lines(reply: &HintsReport) -> Vec<String> {
+fn hints_table(reply: &HintsReport) -> Vec<String> {
     let mut lines = Vec::new();
     if reply.kept.is_empty() && !reply.silent.is_empty() {
         lines.push("no hints on the nodes that responded".to_owned());
@@ -86,7 +86,7 @@ fn lines(reply: &HintsReport) -> Vec<String> {
                 format_size(hints.bytes),
                 format_duration(hints.oldest_ms / 1_000),
                 hints.per_minute.to_string(),
-                seconds_left(hints).map_or_else(|| "-".to_owned(), format_duration),
+                delivery_eta_seconds(hints).map_or_else(|| "-".to_owned(), format_duration),
                 hints.trouble.clone().unwrap_or_default(),
             ]
         });

@@ -14,7 +14,7 @@ use crate::cli::{
             Column::{Left, Right},
             table,
         },
-        watch::WaitNotes,
+        watch::WaitReasonPrinter,
     },
 };
 
@@ -45,7 +45,7 @@ async fn fetch_report(
     })
 }
 
-fn lines(reply: &RepairReport) -> Vec<String> {
+fn replica_sync_table(reply: &RepairReport) -> Vec<String> {
     let columns = [
         Left("NODE"),
         Left("PEER"),
@@ -130,7 +130,7 @@ impl RepairArgs {
     ) -> Result<(), Failure> {
         let began = Instant::now();
         let until = began + timeout.unwrap_or(REPAIR_TIMEOUT);
-        let mut notes = WaitNotes::default();
+        let mut notes = WaitReasonPrinter::default();
         let bucket = self.bucket.as_deref();
         let mut reply = fetch_report(client, bucket, true).await?;
         if !self.wait {
@@ -144,7 +144,7 @@ impl RepairArgs {
             let must_ask_again = discard_earlier_comparisons(&mut reply, began.elapsed());
             let pending = pending_reasons(&reply);
             if pending.is_empty() {
-                return out.print(SyncView::new(&reply), || lines(&reply));
+                return out.print(SyncView::new(&reply), || replica_sync_table(&reply));
             }
             if Instant::now() >= until {
                 return Err(timeout_failure(
@@ -153,7 +153,7 @@ impl RepairArgs {
                     &reply,
                 ));
             }
-            notes.report(&pending);
+            notes.print_wait_reason(&pending);
             tokio::time::sleep(POLL_INTERVAL).await;
             reply = fetch_report(client, bucket, must_ask_again).await?;
         }
@@ -161,7 +161,7 @@ impl RepairArgs {
 }
 
 /// Returns the name of a node that is still being rebuilt, if there is one.
-async fn rebuilding_node(client: &Client) -> Result<Option<String>, Failure> {
+async fn find_rebuilding_node(client: &Client) -> Result<Option<String>, Failure> {
     let nodes = client.admin().status().await?.nodes.into_iter();
     let mut names = nodes.filter(|node| node.rebuilding).map(|node| node.name);
     Ok(names.next())
@@ -175,7 +175,7 @@ pub(crate) async fn wait_converged(
 ) -> Result<(), Failure> {
     let began = Instant::now();
     let until = began + timeout.unwrap_or(CONVERGENCE_TIMEOUT);
-    let mut notes = WaitNotes::default();
+    let mut notes = WaitReasonPrinter::default();
     let mut wait = ConvergenceWait::default();
     loop {
         let sent = began.elapsed();
@@ -187,7 +187,7 @@ pub(crate) async fn wait_converged(
         if let Ok(reply) = &mut reply
             && wait.has_converged(reply, sent, began.elapsed())
         {
-            reply.reasons = match rebuilding_node(client).await {
+            reply.reasons = match find_rebuilding_node(client).await {
                 Ok(node) => Vec::from_iter(node.map(|node| format!("{node} is rebuilding"))),
                 Err(failure) => vec![format!("cannot check for rebuilding nodes: {failure}")],
             };
@@ -201,7 +201,7 @@ pub(crate) async fn wait_converged(
             Ok(reply) if now >= until => {
                 return Err(timeout_failure("not converged", &reply.reasons, &reply));
             }
-            Ok(reply) => notes.report(&reply.reasons),
+            Ok(reply) => notes.print_wait_reason(&reply.reasons),
             Err(failure) if now >= until => {
                 let message = format!("not converged: {failure}");
                 return Err(Failure::new(ErrorCode::UnknownOutcome, message));

@@ -5,7 +5,7 @@
 //! written without a context, like any new value, so it becomes a sibling of existing values. Its record
 //! leaves the quarantine only after all restored values have been acknowledged.
 
-mod directory;
+mod offline_store;
 mod restore;
 
 use std::{collections::BTreeMap, ffi::OsString};
@@ -16,7 +16,7 @@ use quorate_client::{Client, raw};
 use quorate_server::view::{
     self,
     data::{BucketKeyView, ConflictsView, VersionView},
-    text::{format_size, format_value, rfc3339},
+    text_formats::{format_size, format_value, rfc3339},
 };
 use quorate_wire::{
     CopyState, ErrorBody, ErrorCode, MaintenanceReply, MaintenanceRequest, Mode, Name,
@@ -26,7 +26,7 @@ use serde::Serialize;
 use serde_json::{Value, json, value::RawValue};
 
 use self::{
-    directory::{BucketSelection, DirectoryReader, PAGE_ROWS, SalvageReport},
+    offline_store::{BucketSelection, DirectoryReader, PAGE_ROWS, SalvageReport},
     restore::{VersionRestore, is_restored_copy},
 };
 use crate::cli::{
@@ -34,7 +34,7 @@ use crate::cli::{
     terminal::{
         input::Encoding,
         output::Out,
-        quoting::{show_conflicts, show_name},
+        quoting::{show_conflicts, show_key_and_sort},
     },
 };
 
@@ -109,7 +109,7 @@ struct QuarantineTotals {
 }
 
 impl QuarantineTotals {
-    fn add(&mut self, row: &QuarantineRow) {
+    fn count_record(&mut self, row: &QuarantineRow) {
         self.records += 1;
         self.bytes += row.bytes;
         *self
@@ -120,8 +120,8 @@ impl QuarantineTotals {
         self.oldest_ms = Some(oldest.min(row.since_ms));
     }
 
-    fn line(&self, node: &str) -> String {
-        if is_path(node) {
+    fn totals_line(&self, node: &str) -> String {
+        if is_directory_argument(node) {
             return format!(
                 "{node} has {} records, {}",
                 self.records,
@@ -145,7 +145,7 @@ impl QuarantineTotals {
     }
 }
 
-fn is_path(node: &str) -> bool {
+fn is_directory_argument(node: &str) -> bool {
     node.contains('/')
 }
 
@@ -158,7 +158,7 @@ enum PageSource {
 }
 
 impl PageSource {
-    async fn finish(self) -> Result<Option<SalvageReport>, Failure> {
+    async fn finish_reading(self) -> Result<Option<SalvageReport>, Failure> {
         match self {
             Self::Directory(reader) => reader.finish().await.map(Some),
             Self::Node(_) | Self::Ended => Ok(None),
@@ -199,7 +199,7 @@ struct SalvageResult {
 impl SalvageArgs {
     pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<u8, Failure> {
         let key = match &self.key {
-            Some(key) => Some(Bytes::from(self.encoding.bytes(key)?)),
+            Some(key) => Some(Bytes::from(self.encoding.decode_argument(key)?)),
             None => None,
         };
         if (self.restore || self.discard) && key.is_none() && !self.all {
@@ -214,19 +214,19 @@ impl SalvageArgs {
         if self.all && !self.restore && !self.discard {
             return Err(Failure::usage("--all needs --restore or --discard"));
         }
-        let pages = self.open(client).await?;
+        let pages = self.open_record_source(client).await?;
         if self.restore || self.discard {
             self.restore_or_discard(client, pages, key.as_ref(), out)
                 .await
         } else {
-            self.show(client, pages, key.as_ref(), out)
+            self.list_quarantined(client, pages, key.as_ref(), out)
                 .await
                 .map(|()| 0)
         }
     }
 
-    async fn open(&self, client: &Client) -> Result<PageSource, Failure> {
-        if !is_path(&self.node) {
+    async fn open_record_source(&self, client: &Client) -> Result<PageSource, Failure> {
+        if !is_directory_argument(&self.node) {
             if self.bucket.is_some() && self.key.is_none() {
                 return Err(Failure::usage("with a NODE, a BUCKET needs a KEY"));
             }
@@ -273,7 +273,7 @@ impl SalvageArgs {
     }
 
     async fn discard_records(&self, client: &Client, ids: Vec<Bytes>) -> Result<u64, Failure> {
-        if ids.is_empty() || is_path(&self.node) {
+        if ids.is_empty() || is_directory_argument(&self.node) {
             return Ok(0);
         }
         let node = self.node.clone();
@@ -285,11 +285,14 @@ impl SalvageArgs {
     }
 
     fn is_selected(&self, row: &QuarantineRow, key: Option<&Bytes>) -> bool {
-        let bucket = self.bucket.as_ref().is_none_or(|name| name == bucket(row));
+        let bucket = self
+            .bucket
+            .as_ref()
+            .is_none_or(|name| name == bucket_name(row));
         bucket && key.is_none_or(|key| *key == row.key)
     }
 
-    async fn show(
+    async fn list_quarantined(
         &self,
         client: &Client,
         mut pages: PageSource,
@@ -302,7 +305,7 @@ impl SalvageArgs {
         let mut by_status = BTreeMap::<_, u64>::new();
         while let Some(rows) = self.next_page(client, &mut pages).await? {
             for row in rows.iter().filter(|row| self.is_selected(row, key)) {
-                totals.add(row);
+                totals.count_record(row);
                 if listed.len() < self.limit {
                     let states = version_statuses(client, row).await?;
                     for state in &states {
@@ -313,7 +316,7 @@ impl SalvageArgs {
                 }
             }
         }
-        let report = pages.finish().await?;
+        let report = pages.finish_reading().await?;
         let json = json!({
             "node": self.node, "records": totals.records, "bytes": totals.bytes, "why": totals.by_reason,
             "since": totals.oldest_ms.map(rfc3339),
@@ -326,7 +329,7 @@ impl SalvageArgs {
                 report: report.as_ref(),
             },
             || {
-                let mut all = vec![totals.line(&self.node)];
+                let mut all = vec![totals.totals_line(&self.node)];
                 all.extend(lines);
                 if !by_status.is_empty() {
                     let counts: Vec<_> = by_status
@@ -338,7 +341,7 @@ impl SalvageArgs {
                 if more > 0 {
                     all.push(format!("… {more} more; raise --limit to see them"));
                 }
-                all.extend(report.iter().flat_map(SalvageReport::lines));
+                all.extend(report.iter().flat_map(SalvageReport::report_lines));
                 all
             },
         )
@@ -362,21 +365,25 @@ impl SalvageArgs {
             has_match |= !rows.is_empty();
             // A quarantine may hold several records of one key, which must be restored in order.
             // A directory returns each key once.
-            for rows in rows.chunks(if is_path(&self.node) { PAGE_ROWS } else { 1 }) {
+            for rows in rows.chunks(if is_directory_argument(&self.node) {
+                PAGE_ROWS
+            } else {
+                1
+            }) {
                 let handled = rows.iter().map(|row| async move {
                     let mut counts = SalvageResult::default();
                     let can_discard =
-                        self.discard || self.write_back(client, row, &mut counts).await?;
+                        self.discard || self.restore_record(client, row, &mut counts).await?;
                     Ok::<_, Failure>((counts, can_discard.then(|| row.id.clone())))
                 });
                 for (result, id) in try_join_all(handled).await? {
-                    counts.add(result);
+                    counts.merge_counts(result);
                     to_discard.extend(id);
                 }
             }
             counts.discarded += self.discard_records(client, to_discard).await?;
         }
-        let report = pages.finish().await?;
+        let report = pages.finish_reading().await?;
         let is_complete = report.as_ref().is_none_or(SalvageReport::is_complete);
         if self.restore && key.is_some() && !has_match && is_complete {
             let node = &self.node;
@@ -387,13 +394,13 @@ impl SalvageArgs {
             return Err(Failure::new(ErrorCode::NotFound, message));
         }
         let view = QuarantineView {
-            totals: counts.json(&self.node),
+            totals: counts.to_json(&self.node),
             listed: None,
             report: report.as_ref(),
         };
         out.print(view, || {
-            let mut lines = counts.lines(&self.node);
-            lines.extend(report.iter().flat_map(SalvageReport::lines));
+            let mut lines = counts.summary_lines(&self.node);
+            lines.extend(report.iter().flat_map(SalvageReport::report_lines));
             lines
         })?;
         Ok(u8::from(counts.failed > 0 || !is_complete))
@@ -401,7 +408,7 @@ impl SalvageArgs {
 
     /// Writes the versions of a quarantined record back to its bucket, where needed. Returns true if
     /// the record may then be discarded.
-    async fn write_back(
+    async fn restore_record(
         &self,
         client: &Client,
         row: &QuarantineRow,
@@ -439,7 +446,7 @@ impl SalvageArgs {
                 | VersionStatus::Missing
                 | VersionStatus::Unconfirmed => {
                     let restore = VersionRestore {
-                        bucket: bucket(row),
+                        bucket: bucket_name(row),
                         row,
                         version,
                         value,
@@ -475,7 +482,7 @@ async fn version_statuses(
     }
     let explained = client
         .admin()
-        .explain_item(bucket(row), &row.key, &row.sort)
+        .explain_item(bucket_name(row), &row.key, &row.sort)
         .await;
     let explained = match explained.map_err(Failure::from) {
         // The records of a directory may belong to a bucket that no longer exists.
@@ -496,7 +503,7 @@ async fn version_statuses(
     let replicas = &explained.replicas;
     let is_strong = replicas.iter().any(|replica| replica.agreement.is_some());
     // Treat an old counter total as replaced: it cannot be merged, and must not undo a later delete.
-    let mode = client.admin().bucket(bucket(row)).await?.mode;
+    let mode = client.admin().bucket(bucket_name(row)).await?.mode;
     let is_recounted = !clock.is_empty() && mode == Mode::Counter;
     let state = |version: &Version| {
         let mut stored = replicas.iter().flat_map(|replica| &replica.versions);
@@ -539,11 +546,11 @@ fn is_same_version(mode: Mode, one: &Version, other: &Version) -> bool {
 }
 
 /// Returns the name of a record's bucket; empty if the bucket was dropped.
-fn bucket(row: &QuarantineRow) -> &str {
+fn bucket_name(row: &QuarantineRow) -> &str {
     row.bucket.as_deref().unwrap_or_default()
 }
 
-fn name(row: &QuarantineRow) -> Name {
+fn record_key_name(row: &QuarantineRow) -> Name {
     Name::new(row.key.clone(), row.sort.clone())
 }
 
@@ -553,7 +560,7 @@ fn quarantine_reason(row: &QuarantineRow) -> &'static str {
 }
 
 fn row_json(row: &QuarantineRow, states: &[VersionStatus]) -> Box<RawValue> {
-    let mut json = view::json(BucketKeyView::new(bucket(row), &name(row)));
+    let mut json = view::json(BucketKeyView::new(bucket_name(row), &record_key_name(row)));
     json["since"] = json!(rfc3339(row.since_ms));
     json["why"] = json!(quarantine_reason(row));
     json["bytes"] = json!(row.bytes);
@@ -569,7 +576,7 @@ fn row_json(row: &QuarantineRow, states: &[VersionStatus]) -> Box<RawValue> {
     json["versions"] = versions.collect();
     view::json_text(QuarantineRowView {
         row: json,
-        conflicts: ConflictsView::of(&row.versions),
+        conflicts: ConflictsView::from_siblings(&row.versions),
     })
 }
 
@@ -577,7 +584,7 @@ fn row_lines(row: &QuarantineRow, states: &[VersionStatus]) -> Vec<String> {
     let bucket = row.bucket.as_deref().unwrap_or("(dropped)");
     let mut head = format!(
         "{bucket} {}   {}",
-        show_name(&name(row)),
+        show_key_and_sort(&record_key_name(row)),
         quarantine_reason(row)
     );
     if let Some(owner) = &row.hint_for {
@@ -602,10 +609,10 @@ fn row_lines(row: &QuarantineRow, states: &[VersionStatus]) -> Vec<String> {
 
 impl SalvageResult {
     fn add_failure(&mut self, row: &QuarantineRow, error: &ErrorBody) {
-        let mut json = view::json(BucketKeyView::new(bucket(row), &name(row)));
+        let mut json = view::json(BucketKeyView::new(bucket_name(row), &record_key_name(row)));
         json["code"] = json!(error.code.as_str());
         json["message"] = json!(error.message);
-        if error.code == ErrorCode::UnknownBucket && bucket(row).contains('@') {
+        if error.code == ErrorCode::UnknownBucket && bucket_name(row).contains('@') {
             json["message"] = json!(
                 "the record belongs to a bucket version that was swapped out, and stays in quarantine. \
                  Repeat the command without --restore and --all to see its values, write those that you \
@@ -616,7 +623,7 @@ impl SalvageResult {
         self.failures.push(json);
     }
 
-    fn add(&mut self, other: Self) {
+    fn merge_counts(&mut self, other: Self) {
         self.restored += other.restored;
         self.already_present += other.already_present;
         self.replaced += other.replaced;
@@ -625,20 +632,20 @@ impl SalvageResult {
         self.failures.truncate(FAILURES_SHOWN);
     }
 
-    fn json(&self, node: &str) -> Value {
+    fn to_json(&self, node: &str) -> Value {
         json!({
             "node": node, "restored": self.restored, "held": self.already_present, "failed": self.failed,
             "replaced": self.replaced, "discarded": self.discarded, "refused": self.failures,
         })
     }
 
-    fn lines(&self, node: &str) -> Vec<String> {
+    fn summary_lines(&self, node: &str) -> Vec<String> {
         let mut summary = format!(
             "{} values restored, {} already present, {} skipped, {} failed",
             self.restored, self.already_present, self.replaced, self.failed
         );
         let mut status = "were skipped";
-        if !is_path(node) {
+        if !is_directory_argument(node) {
             summary = format!("{summary}, {} records discarded by {node}", self.discarded);
             status = "stay in quarantine";
         }

@@ -6,7 +6,7 @@ use std::{
 };
 
 use quorate_client::Client;
-use quorate_server::view::text::format_size;
+use quorate_server::view::text_formats::format_size;
 use quorate_wire::{ConditionKind, ErrorCode, NodeStatus, ScrubStatus};
 use serde_json::{Value, json};
 
@@ -18,7 +18,7 @@ use crate::cli::{
             Column::{Left, Right},
             table,
         },
-        watch::WaitNotes,
+        watch::WaitReasonPrinter,
     },
 };
 
@@ -98,12 +98,12 @@ impl ScrubArgs {
             })?;
             return Ok(0);
         }
-        let mut wait_notes = WaitNotes::default();
+        let mut wait_notes = WaitReasonPrinter::default();
         let mut checked = Instant::now();
         loop {
             let unfinished = unfinished_nodes(&rows, &awaited);
             let message = if unfinished.is_empty() {
-                let nodes = check_stores(client).await?;
+                let nodes = fail_on_legacy_corrupt_store(client).await?;
                 // Wait until corrupt ranges (gaps) are refetched, because they may prove unrecoverable.
                 let is_refilling = |node: &&NodeStatus| node.gaps > 0 && !node.has_data_loss();
                 let Some(NodeStatus { name, .. }) = nodes.iter().find(is_refilling) else {
@@ -118,7 +118,7 @@ impl ScrubArgs {
                 format!("{name} has not refilled its gaps yet; see `quorate cluster status`")
             } else {
                 if checked.elapsed() >= CHECK_STORES_EVERY {
-                    check_stores(client).await?;
+                    fail_on_legacy_corrupt_store(client).await?;
                     checked = Instant::now();
                 }
                 format!("the scrub is not finished on {}", unfinished.join(", "))
@@ -131,7 +131,7 @@ impl ScrubArgs {
             let jobs = rows
                 .iter()
                 .filter_map(|row| Some((row.node.as_str(), row.progress?)));
-            wait_notes.report_jobs(&message, jobs);
+            wait_notes.print_job_progress(&message, jobs);
             tokio::time::sleep(POLL_INTERVAL).await;
             // Request the scrub again if a node does not know of it, because it has restarted or
             // missed the request.
@@ -152,7 +152,7 @@ impl ScrubArgs {
 
 /// Returns the status of all nodes. Fails if a node of release 0.4.0 runs with a corrupt store, on which a
 /// scrub never ends.
-async fn check_stores(client: &Client) -> Result<Vec<NodeStatus>, Failure> {
+async fn fail_on_legacy_corrupt_store(client: &Client) -> Result<Vec<NodeStatus>, Failure> {
     let nodes = client.admin().status().await?.nodes;
     if let Some(message) = condition_messages(&nodes, ConditionKind::CorruptStore).next() {
         return Err(Failure::new(ErrorCode::Unavailable, message));

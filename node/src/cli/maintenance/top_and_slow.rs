@@ -9,8 +9,8 @@ use std::{
 use quorate_client::Client;
 use quorate_server::view::{
     self,
-    activity::{DEFAULT_SLOW_LIMIT, SlowView, TopView, per_second},
-    text::{format_duration, format_size, format_value},
+    text_formats::{format_duration, format_size, format_value},
+    top_and_slow::{DEFAULT_SLOW_LIMIT, SlowView, TopView, per_minute_to_per_second},
 };
 use quorate_wire::{BusyName, SlowReport, SlowRequest, TopReport};
 
@@ -21,7 +21,7 @@ use crate::cli::{
         quoting::show_key,
         table::{
             Column::{Left, LeftIfUsed, Right},
-            abridged, table,
+            abridged_name_list, table,
         },
         watch::{self, RenderedOutput},
     },
@@ -77,7 +77,7 @@ impl SlowArgs {
 }
 
 /// Escapes a client-supplied name, and shortens it in the middle, as long keys often differ only at the ends.
-fn cell(bytes: impl AsRef<[u8]>) -> String {
+fn name_cell(bytes: impl AsRef<[u8]>) -> String {
     let text = show_key(bytes.as_ref());
     let mut chars: Vec<char> = text.chars().collect();
     if chars.len() > CELL_CHARS_MAX {
@@ -92,10 +92,10 @@ fn unresponsive_line(nodes: &[String]) -> Option<String> {
 }
 
 fn top_lines(report: &TopReport) -> Vec<String> {
-    let rate = |per_minute| format!("{:.1}", per_second(per_minute));
+    let rate = |per_minute| format!("{:.1}", per_minute_to_per_second(per_minute));
     let names = |heading, entries: &[BusyName]| {
         let rows = entries.iter().take(OTHER_ROWS);
-        let rows = rows.map(|entry| [rate(entry.per_minute), cell(&entry.name)]);
+        let rows = rows.map(|entry| [rate(entry.per_minute), name_cell(&entry.name)]);
         table([Right("PER SECOND"), Left(heading)], rows)
     };
     let mut parts = Vec::new();
@@ -106,8 +106,8 @@ fn top_lines(report: &TopReport) -> Vec<String> {
         let rows = rows.map(|entry| {
             [
                 rate(entry.per_minute),
-                cell(&entry.bucket),
-                cell(&entry.key),
+                name_cell(&entry.bucket),
+                name_cell(&entry.key),
             ]
         });
         parts.push(table(
@@ -122,8 +122,8 @@ fn top_lines(report: &TopReport) -> Vec<String> {
         let rows = rows.map(|entry| {
             [
                 format_size(entry.bytes),
-                cell(&entry.bucket),
-                cell(&entry.key),
+                name_cell(&entry.bucket),
+                name_cell(&entry.key),
             ]
         });
         parts.push(table(
@@ -144,12 +144,12 @@ fn slow_lines(report: &SlowReport) -> Vec<String> {
             format!("{:.3}", Duration::from_micros(request.micros).as_secs_f64()),
             format_duration(age.as_secs()),
             request.op.clone(),
-            cell(&request.bucket),
-            cell(&request.key),
-            cell(&request.user),
+            name_cell(&request.bucket),
+            name_cell(&request.key),
+            name_cell(&request.user),
             request.node.clone(),
             request.forwarded_by.clone().unwrap_or_default(),
-            abridged(&request.waited_for, 3),
+            abridged_name_list(&request.waited_for, 3),
             request.error.clone().unwrap_or_default(),
         ]
     };
@@ -223,7 +223,10 @@ fn wait_causes_line(requests: &[SlowRequest]) -> Option<String> {
     let describe =
         |(cause, total): (&str, Duration)| format!("{cause} ({:.2} s)", total.as_secs_f64());
     let causes: Vec<_> = totals.into_iter().map(describe).collect();
-    Some(format!("waited longest for {}", abridged(&causes, 3)))
+    Some(format!(
+        "waited longest for {}",
+        abridged_name_list(&causes, 3)
+    ))
 }
 
 #[cfg(test)]
@@ -275,7 +278,10 @@ mod tests {
 
     #[test]
     fn escaped_and_shortened_keys_stay_distinct() {
-        assert_ne!(cell("€".repeat(99) + "1"), cell("€".repeat(99) + "2"));
-        assert_ne!(cell("a\n"), cell(r"a\n"));
+        assert_ne!(
+            name_cell("€".repeat(99) + "1"),
+            name_cell("€".repeat(99) + "2")
+        );
+        assert_ne!(name_cell("a\n"), name_cell(r"a\n"));
     }
 }

@@ -9,7 +9,7 @@ use quorate_client::{Client, raw};
 use quorate_server::view::{
     self,
     data::BucketKeyView,
-    text::{format_duration, format_size},
+    text_formats::{format_duration, format_size},
 };
 use quorate_wire::{
     MaintenanceReply, MaintenanceRequest, Name, ReplicaDifference, UnderReplicated, VerifyPage,
@@ -19,8 +19,8 @@ use serde_json::{Value, json};
 use crate::cli::{
     failure::Failure,
     terminal::{
-        output::{Out, OutputFormat, note},
-        quoting::show_name,
+        output::{Out, OutputFormat, print_note},
+        quoting::show_key_and_sort,
     },
 };
 
@@ -46,7 +46,7 @@ struct VerifyTotals {
 }
 
 impl VerifyTotals {
-    fn add(&mut self, page: &VerifyPage) {
+    fn add_page_totals(&mut self, page: &VerifyPage) {
         self.records += page.records;
         self.bytes += page.bytes;
         self.changing_keys += page.changing_keys;
@@ -60,7 +60,7 @@ impl VerifyTotals {
         self.differences == 0 && self.unresponsive.is_empty() && self.unlistable_nodes.is_empty()
     }
 
-    fn lines(&self, seconds: u64) -> Vec<String> {
+    fn summary_lines(&self, seconds: u64) -> Vec<String> {
         let records = self.records;
         let size = format_size(self.bytes);
         let took = format_duration(seconds);
@@ -103,12 +103,15 @@ impl VerifyTotals {
     }
 }
 
-fn name(difference: &ReplicaDifference) -> Name {
+fn differing_key(difference: &ReplicaDifference) -> Name {
     Name::new(difference.key.clone(), difference.sort.clone())
 }
 
 fn difference_json(difference: &ReplicaDifference) -> Value {
-    let mut json = view::json(BucketKeyView::new(&difference.bucket, &name(difference)));
+    let mut json = view::json(BucketKeyView::new(
+        &difference.bucket,
+        &differing_key(difference),
+    ));
     json["node"] = json!(difference.node);
     json["what"] = json!(difference.defect);
     json
@@ -120,12 +123,12 @@ fn difference_line(difference: &ReplicaDifference) -> String {
         difference.defect,
         difference.node,
         difference.bucket,
-        show_name(&name(difference))
+        show_key_and_sort(&differing_key(difference))
     )
 }
 
 /// Returns the progress in percent, from the ring token in the first bytes of the cursor.
-fn percent(after: &[u8]) -> u64 {
+fn progress_percent(after: &[u8]) -> u64 {
     let token = after
         .first_chunk()
         .map_or(0, |head| u64::from_be_bytes(*head));
@@ -144,10 +147,10 @@ impl VerifyArgs {
             let MaintenanceReply::Verify(page) = raw::maintenance(client, request).await? else {
                 return Err(Failure::unexpected_response());
             };
-            totals.add(&page);
+            totals.add_page_totals(&page);
             for difference in page.differences {
                 if out.format() == OutputFormat::Table {
-                    out.item(|| Value::Null, || difference_line(&difference))?;
+                    out.print_item(|| Value::Null, || difference_line(&difference))?;
                 } else if listed.len() < DIFFERENCES_SHOWN {
                     listed.push(difference_json(&difference));
                 }
@@ -155,11 +158,11 @@ impl VerifyArgs {
             let Some(next) = page.next else { break };
             if printed_at.elapsed() >= PROGRESS_INTERVAL {
                 printed_at = Instant::now();
-                let percent = percent(&next);
+                let percent = progress_percent(&next);
                 let records = totals.records;
                 let size = format_size(totals.bytes);
                 let found = totals.differences;
-                note(&format!(
+                print_note(&format!(
                     "{percent:>3}%  {records} records, {size}, {found} differ"
                 ));
             }
@@ -177,7 +180,7 @@ impl VerifyArgs {
             "changing": totals.changing_keys, "silent": totals.unresponsive, "unlisted": totals.unlistable_nodes,
             "under_replicated": short.collect::<Vec<_>>(), "seconds": seconds,
         });
-        out.print(json, || totals.lines(seconds))?;
+        out.print(json, || totals.summary_lines(seconds))?;
         Ok(u8::from(!totals.is_clean()))
     }
 }
@@ -188,8 +191,8 @@ mod tests {
 
     #[test]
     fn verify_progress_percent_follows_cursor_token() {
-        assert_eq!(percent(b""), 0);
-        assert_eq!(percent(&[0x80, 0, 0, 0, 0, 0, 0, 0, 1]), 50);
-        assert_eq!(percent(&[0xff; 8]), 99);
+        assert_eq!(progress_percent(b""), 0);
+        assert_eq!(progress_percent(&[0x80, 0, 0, 0, 0, 0, 0, 0, 1]), 50);
+        assert_eq!(progress_percent(&[0xff; 8]), 99);
     }
 }

@@ -13,7 +13,7 @@ use std::{
 use rustyline::{CompletionType, Config, Editor, error::ReadlineError, history::DefaultHistory};
 use tokio::sync::mpsc;
 
-use super::complete::LineCompleter;
+use super::tab_completion::LineCompleter;
 use crate::cli::files::state_dir;
 
 /// What Ctrl-C does at the prompt.
@@ -43,7 +43,7 @@ impl Prompt {
             if terminal {
                 read_with_editor(text, interrupt, completer, &requests, &sender);
             } else {
-                read(&requests, &sender);
+                read_plain_lines(&requests, &sender);
             }
         });
         Self {
@@ -59,7 +59,7 @@ impl Prompt {
     }
 
     /// The next line, without its newline. `None` at the end of the input. Cancel-safe.
-    pub(crate) async fn next(&mut self) -> Option<Vec<u8>> {
+    pub(crate) async fn next_line(&mut self) -> Option<Vec<u8>> {
         if !self.is_line_pending {
             self.line_requests.send(()).ok()?;
             self.is_line_pending = true;
@@ -70,7 +70,7 @@ impl Prompt {
     }
 }
 
-fn read(requests: &Receiver<()>, sender: &mpsc::Sender<Vec<u8>>) {
+fn read_plain_lines(requests: &Receiver<()>, sender: &mpsc::Sender<Vec<u8>>) {
     let mut input = std::io::stdin().lock();
     while requests.recv().is_ok() {
         let mut line = Vec::new();
@@ -96,7 +96,7 @@ fn read_with_editor(
     let listing = Config::builder().completion_type(CompletionType::List);
     let Ok(mut editor) = Editor::<LineCompleter, DefaultHistory>::with_config(listing.build())
     else {
-        return read(requests, sender);
+        return read_plain_lines(requests, sender);
     };
     editor.set_helper(Some(completer));
     let history = state_dir().map(|dir| dir.join("history"));

@@ -9,7 +9,7 @@ use std::{
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use clap::builder::{OsStringValueParser, TypedValueParser};
-use quorate_server::view::text::unhex;
+use quorate_server::view::text_formats::unhex;
 
 use crate::cli::failure::Failure;
 
@@ -36,7 +36,7 @@ pub(crate) struct ValueInput {
 
 impl Encoding {
     /// Decodes an argument. The bytes need not be UTF-8.
-    pub(crate) fn bytes(&self, text: &OsStr) -> Result<Vec<u8>, Failure> {
+    pub(crate) fn decode_argument(&self, text: &OsStr) -> Result<Vec<u8>, Failure> {
         if self.hex {
             let bytes = text.to_str().and_then(unhex);
             return bytes.ok_or_else(|| {
@@ -61,11 +61,11 @@ impl ValueInput {
     }
 
     /// The value, from the argument, a file or stdin.
-    pub(crate) fn value(&self, text: Option<&OsStr>) -> Result<Vec<u8>, Failure> {
+    pub(crate) fn read_value(&self, text: Option<&OsStr>) -> Result<Vec<u8>, Failure> {
         match (text, &self.file) {
-            (Some(text), None) if text == "-" => stdin(),
-            (Some(text), None) => self.encoding.bytes(text),
-            (None, Some(path)) if path.as_os_str() == "-" => stdin(),
+            (Some(text), None) if text == "-" => read_stdin(),
+            (Some(text), None) => self.encoding.decode_argument(text),
+            (None, Some(path)) if path.as_os_str() == "-" => read_stdin(),
             (None, Some(path)) => std::fs::read(path)
                 .map_err(|error| Failure::usage(format!("{}: {error}", path.display()))),
             (None, None) => Err(Failure::usage("a VALUE or --file is missing")),
@@ -76,7 +76,7 @@ impl ValueInput {
 
 /// Parses a sort key or a range bound. It may begin with a hyphen, but must not look like an option.
 /// Otherwise `--sort $UNSET --if-absent` would use `--if-absent` as the sort key.
-pub(crate) fn not_an_option() -> impl TypedValueParser<Value = OsString> {
+pub(crate) fn non_option_value_parser() -> impl TypedValueParser<Value = OsString> {
     OsStringValueParser::new().try_map(|text: OsString| {
         if matches!(text.as_bytes(), [b'-', b'-', b'a'..=b'z', ..]) {
             return Err(
@@ -88,7 +88,7 @@ pub(crate) fn not_an_option() -> impl TypedValueParser<Value = OsString> {
     })
 }
 
-fn stdin() -> Result<Vec<u8>, Failure> {
+fn read_stdin() -> Result<Vec<u8>, Failure> {
     let mut bytes = Vec::new();
     std::io::stdin().lock().read_to_end(&mut bytes)?;
     Ok(bytes)

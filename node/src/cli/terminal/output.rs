@@ -25,7 +25,7 @@ pub(crate) enum OutputFormat {
 }
 
 /// Converts clap's error for arguments that cannot be parsed.
-pub(crate) fn bad_arguments(error: &clap::Error) -> Failure {
+pub(crate) fn usage_failure_from_clap(error: &clap::Error) -> Failure {
     let text = error.to_string();
     Failure::usage(text.trim_start_matches("error: ").trim_end())
 }
@@ -100,14 +100,14 @@ impl Out {
     }
 
     /// Starts a stream of items, which may be empty.
-    pub(crate) fn begin_items(&mut self) {
+    pub(crate) fn begin_item_stream(&mut self) {
         if self.is_captured() {
             self.sink = Sink::CapturedItems(Vec::new());
         }
     }
 
     /// Writes one item of a stream.
-    pub(crate) fn item<V: Serialize>(
+    pub(crate) fn print_item<V: Serialize>(
         &mut self,
         view: impl FnOnce() -> V,
         text: impl FnOnce() -> String,
@@ -124,7 +124,7 @@ impl Out {
     }
 
     /// Writes one item of a stream to stdout as raw bytes. For `quorate shell`, collects `view` instead.
-    pub(crate) fn item_bytes<V: Serialize>(
+    pub(crate) fn print_raw_item<V: Serialize>(
         &mut self,
         bytes: &[u8],
         view: impl FnOnce() -> V,
@@ -134,11 +134,11 @@ impl Out {
             out.write_all(b"\n")?;
             return Ok(());
         }
-        self.item(view, String::new)
+        self.print_item(view, String::new)
     }
 
     /// Writes bytes to the command's output unchanged.
-    pub(crate) fn bytes(&mut self, bytes: &[u8]) -> Result<(), Failure> {
+    pub(crate) fn write_bytes(&mut self, bytes: &[u8]) -> Result<(), Failure> {
         match &mut self.sink {
             Sink::Captured(_) | Sink::CapturedItems(_) => {
                 self.sink = Sink::Captured(view::json_text(ValueView::new(bytes)));
@@ -181,12 +181,12 @@ pub(crate) fn exit_if_pipe_closed(error: &io::Error) {
 pub(crate) fn print_failure(failure: &Failure, format: OutputFormat) -> u8 {
     match format {
         OutputFormat::Json => {
-            let _ = line(&failure.to_json().to_string());
+            let _ = print_line(&failure.to_json().to_string());
         }
         OutputFormat::Table => {
-            note(&format!("error: {failure}"));
+            print_note(&format!("error: {failure}"));
             if let Some(advice) = &failure.advice {
-                note(&format!("hint: {advice}"));
+                print_note(&format!("hint: {advice}"));
             }
         }
     }
@@ -194,14 +194,14 @@ pub(crate) fn print_failure(failure: &Failure, format: OutputFormat) -> u8 {
 }
 
 /// Writes one line to stdout.
-pub(crate) fn line(text: &str) -> Result<(), Failure> {
+pub(crate) fn print_line(text: &str) -> Result<(), Failure> {
     let mut out = Stdout;
     writeln!(out, "{text}")?;
     Ok(out.flush()?)
 }
 
 /// Writes a warning or a progress message to stderr.
-pub(crate) fn note(text: &str) {
+pub(crate) fn print_note(text: &str) {
     // Ignore errors: a note is not essential.
     let _ = writeln!(io::stderr().lock(), "{text}");
 }

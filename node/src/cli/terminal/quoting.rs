@@ -12,11 +12,11 @@ use std::{
     path::{Component, Path, PathBuf},
 };
 
-use quorate_server::view::text::{format_value, hex};
+use quorate_server::view::text_formats::{format_value, hex};
 use quorate_wire::{Name, Version};
 
 /// Splits a line into words. `None` if a quote is not closed.
-pub(crate) fn split(line: &[u8]) -> Option<Vec<OsString>> {
+pub(crate) fn split_words(line: &[u8]) -> Option<Vec<OsString>> {
     let mut bytes = line.iter().copied().peekable();
     let mut words = Vec::new();
     let mut word = None::<Vec<u8>>;
@@ -101,25 +101,25 @@ fn dollar_quoted(bytes: &[u8]) -> String {
                 '\'' | '\\' => text.extend(['\\', char]),
                 char if char.is_control() => {
                     let mut buffer = [0; 4];
-                    escape(char.encode_utf8(&mut buffer).as_bytes(), &mut text);
+                    push_hex_escapes(char.encode_utf8(&mut buffer).as_bytes(), &mut text);
                 }
                 char => text.push(char),
             }
         }
-        escape(chunk.invalid(), &mut text);
+        push_hex_escapes(chunk.invalid(), &mut text);
     }
     text.push('\'');
     text
 }
 
-fn escape(bytes: &[u8], text: &mut String) {
+fn push_hex_escapes(bytes: &[u8], text: &mut String) {
     for byte in bytes {
         let _ = write!(text, "\\x{byte:02x}");
     }
 }
 
 /// The text, if it is printable UTF-8.
-fn printable(bytes: &[u8]) -> Option<&str> {
+fn as_printable_text(bytes: &[u8]) -> Option<&str> {
     let text = std::str::from_utf8(bytes).ok()?;
     (!text.chars().any(char::is_control)).then_some(text)
 }
@@ -127,7 +127,7 @@ fn printable(bytes: &[u8]) -> Option<&str> {
 /// Formats a key for display. It is quoted only if it is not printable, or could be mistaken for a
 /// quoted key.
 pub(crate) fn show_key(key: &[u8]) -> String {
-    match printable(key) {
+    match as_printable_text(key) {
         Some(text) if !text.starts_with("$'") && !text.starts_with("--hex ") => text.to_owned(),
         _ if key.contains(&0) => format!("--hex {}", hex(key)),
         _ => dollar_quoted(key),
@@ -135,7 +135,7 @@ pub(crate) fn show_key(key: &[u8]) -> String {
 }
 
 /// Formats a key for display, and after a tab its sort key, if it has one.
-pub(crate) fn show_name(name: &Name) -> String {
+pub(crate) fn show_key_and_sort(name: &Name) -> String {
     match &name.sort[..] {
         [] => show_key(&name.key),
         sort => format!("{}\t{}", show_key(&name.key), show_key(sort)),
@@ -144,14 +144,14 @@ pub(crate) fn show_name(name: &Name) -> String {
 
 /// Quotes a key or a bucket as an argument of a command.
 pub(crate) fn quote(bytes: &[u8]) -> String {
-    match printable(bytes).map(shlex::try_quote) {
+    match as_printable_text(bytes).map(shlex::try_quote) {
         Some(Ok(text)) => text.into_owned(),
         _ => dollar_quoted(bytes),
     }
 }
 
 /// Returns the path of this program, as the user can type it in the current directory.
-pub(crate) fn program() -> String {
+pub(crate) fn program_path() -> String {
     let typed = env::args_os().next().map(PathBuf::from);
     let typed = typed.unwrap_or_else(|| PathBuf::from("quorate"));
     let here = env::current_dir().unwrap_or_default();
@@ -172,7 +172,7 @@ fn relative_program_path(typed: &Path, here: &Path) -> PathBuf {
 }
 
 /// Whether a word is the name of this program, with or without a path.
-pub(crate) fn is_program(word: &OsString) -> bool {
+pub(crate) fn is_program_name(word: &OsString) -> bool {
     let last = Path::new(word).components().next_back();
     matches!(last, Some(Component::Normal(name)) if name == "quorate")
 }
@@ -198,7 +198,7 @@ mod tests {
     use super::*;
 
     fn words(line: &[u8]) -> Option<Vec<Vec<u8>>> {
-        let words = split(line)?;
+        let words = split_words(line)?;
         Some(words.into_iter().map(OsString::into_vec).collect())
     }
 
@@ -236,7 +236,7 @@ mod tests {
             assert_eq!(words(quote(key).as_bytes()), Some(vec![key.to_vec()]));
             let shown = show_key(key);
             let typed = match shown.strip_prefix("--hex ") {
-                Some(hex) => quorate_server::view::text::unhex(hex).unwrap(),
+                Some(hex) => quorate_server::view::text_formats::unhex(hex).unwrap(),
                 None if shown.starts_with("$'") => words(shown.as_bytes()).unwrap().remove(0),
                 None => shown.into_bytes(),
             };

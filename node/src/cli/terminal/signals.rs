@@ -7,7 +7,7 @@ use tokio::signal::unix::{self, SignalKind};
 
 /// The signals that end a process by default, apart from real-time signals and those of a crash. Rust
 /// programs ignore SIGPIPE.
-const FATAL: [Signal; 14] = [
+const TERMINATING_SIGNALS: [Signal; 14] = [
     Signal::SIGHUP,
     Signal::SIGINT,
     Signal::SIGQUIT,
@@ -29,13 +29,13 @@ pub(crate) struct Signals(Vec<(i32, unix::Signal)>);
 
 impl Signals {
     /// Installs the handlers. Ignored signals, as under `nohup`, stay ignored here and in child processes.
-    pub(crate) fn catch() -> io::Result<Self> {
+    pub(crate) fn install_handlers() -> io::Result<Self> {
         let status = fs::read_to_string("/proc/self/status")?;
         let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
         let ignored = mask
             .and_then(|mask| u128::from_str_radix(mask.trim(), 16).ok())
             .unwrap_or(0);
-        let named = FATAL.into_iter().map(|signal| signal as i32);
+        let named = TERMINATING_SIGNALS.into_iter().map(|signal| signal as i32);
         let mut caught = Vec::new();
         for number in named.chain(libc::SIGRTMIN()..=libc::SIGRTMAX()) {
             if ignored & (1 << (number - 1)) == 0 {

@@ -44,7 +44,7 @@ pub(crate) fn table<const N: usize>(
 }
 
 /// Lists the first `shown` names, and counts the others.
-pub(crate) fn abridged(names: &[impl Borrow<str>], shown: usize) -> String {
+pub(crate) fn abridged_name_list(names: &[impl Borrow<str>], shown: usize) -> String {
     match names.split_at_checked(shown) {
         Some((first, rest @ [_, ..])) => format!("{} and {} more", first.join(", "), rest.len()),
         Some(_) | None => names.join(", "),

@@ -9,11 +9,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use quorate_server::view::text::format_progress;
+use quorate_server::view::text_formats::format_progress;
 use quorate_wire::{ErrorCode, JobProgress};
 use serde_json::Value;
 
-use super::output::{Out, OutputFormat, Stdout, note};
+use super::output::{Out, OutputFormat, Stdout, print_note};
 use crate::cli::failure::Failure;
 
 /// The interval between queries.
@@ -38,7 +38,7 @@ pub(crate) async fn watch(
             shell";
         return Err(Failure::usage(message));
     }
-    let mut screen = Screen::default();
+    let mut screen = RedrawingScreen::default();
     let mut printed = Value::Null;
     loop {
         let poll = match poll().await {
@@ -52,7 +52,7 @@ pub(crate) async fn watch(
         if poll.json != printed {
             match out.format() {
                 OutputFormat::Json => out.print(&poll.json, Vec::new)?,
-                OutputFormat::Table => screen.show(&poll.lines)?,
+                OutputFormat::Table => screen.redraw(&poll.lines)?,
             }
             printed = poll.json;
         }
@@ -62,19 +62,19 @@ pub(crate) async fn watch(
 
 /// Tells the user what a command is waiting for, without printing the same reason twice in a row.
 #[derive(Default)]
-pub(crate) struct WaitNotes {
+pub(crate) struct WaitReasonPrinter {
     last_reason: String,
     printed_at: Option<Instant>,
 }
 
-impl WaitNotes {
+impl WaitReasonPrinter {
     /// Prints the first reason, unless it is the one that was printed last.
-    pub(crate) fn report(&mut self, reasons: &[String]) {
-        self.report_jobs(reasons.first().map_or("", String::as_str), []);
+    pub(crate) fn print_wait_reason(&mut self, reasons: &[String]) {
+        self.print_job_progress(reasons.first().map_or("", String::as_str), []);
     }
 
     /// Prints the reason for waiting and each node's job progress, if the reason is new or an update is due.
-    pub(crate) fn report_jobs<'a>(
+    pub(crate) fn print_job_progress<'a>(
         &mut self,
         reason: &str,
         jobs: impl IntoIterator<Item = (&'a str, JobProgress)>,
@@ -84,9 +84,9 @@ impl WaitNotes {
             .printed_at
             .is_none_or(|at| at.elapsed() >= PROGRESS_EVERY);
         if reason != self.last_reason || (is_due && jobs.peek().is_some()) {
-            note(&format!("waiting: {reason}"));
+            print_note(&format!("waiting: {reason}"));
             for (node, job) in jobs {
-                note(&format!("  {node}: {}", format_progress(job)));
+                print_note(&format!("  {node}: {}", format_progress(job)));
             }
             reason.clone_into(&mut self.last_reason);
             self.printed_at = Some(Instant::now());
@@ -96,12 +96,12 @@ impl WaitNotes {
 
 /// Prints successive results to stdout. On a terminal, each is drawn over the previous one.
 #[derive(Default)]
-pub(crate) struct Screen {
+pub(crate) struct RedrawingScreen {
     drawn: bool,
 }
 
-impl Screen {
-    pub(crate) fn show(&mut self, lines: &[String]) -> Result<(), Failure> {
+impl RedrawingScreen {
+    pub(crate) fn redraw(&mut self, lines: &[String]) -> Result<(), Failure> {
         let terminal = std::io::stdout().is_terminal();
         let mut text = String::new();
         match (terminal, self.drawn) {

@@ -9,7 +9,7 @@ use std::{
 use bytes::Bytes;
 use quorate_core::storage::{
     Table, Unreadable,
-    gap::Gap,
+    lost_range::Gap,
     scan::{bucket_of, token_of},
 };
 use rand_pcg::Pcg64Mcg;
@@ -17,8 +17,8 @@ use tempfile::TempDir;
 
 use super::support::{BlockKind, LsmLevel, find_bytes};
 use crate::{
-    DiskEngine, DiskOptions, Engine, EngineKind, MemoryEngine, ScanBounds, StorePage, free_bytes,
-    memory::ValueCorruption,
+    DiskEngine, DiskOptions, Engine, EngineKind, MemoryEngine, ScanBounds, StoreScanPage,
+    free_bytes, memory::ValueCorruption,
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,7 +76,7 @@ impl FaultyStore {
     /// lost range.
     fn repair_if_simulated(&mut self) {
         if let Self::Simulated(engine, corrupt) = self
-            && engine.commit(&[], crate::Persist::Now).is_ok()
+            && engine.commit(&[], crate::SyncMode::Now).is_ok()
             && let Some(key) = corrupt.take()
         {
             engine.lose_block(Gap {
@@ -98,7 +98,7 @@ impl FaultyStore {
         &mut self,
         table: Table,
         bounds: &ScanBounds,
-    ) -> Result<StorePage, Unreadable> {
+    ) -> Result<StoreScanPage, Unreadable> {
         self.repair_if_simulated();
         match self.disk_engine() {
             Some(engine) => engine.reader().scan(table, bounds),
@@ -106,16 +106,16 @@ impl FaultyStore {
         }
     }
 
-    pub(super) fn gaps(&self) -> Vec<Gap> {
+    pub(super) fn lost_token_ranges(&self) -> Vec<Gap> {
         match self {
-            Self::Simulated(engine, _) => engine.gaps().collect(),
-            Self::Real(engine, _) => engine.as_ref().unwrap().reader.gaps(),
+            Self::Simulated(engine, _) => engine.lost_token_ranges().collect(),
+            Self::Real(engine, _) => engine.as_ref().unwrap().reader.lost_token_ranges(),
         }
     }
 
     pub(super) fn stop(&mut self) {
         match self {
-            Self::Simulated(engine, _) => engine.kill(),
+            Self::Simulated(engine, _) => engine.simulate_process_kill(),
             Self::Real(engine, _) => *engine = None,
         }
     }
@@ -135,20 +135,20 @@ impl FaultyStore {
     }
 
     /// Moves the latest commits into SSTables at `level`, so that they have no other copy.
-    pub(super) fn flush_to(&mut self, level: LsmLevel) {
+    pub(super) fn flush_to_level(&mut self, level: LsmLevel) {
         self.engine().flush().unwrap();
         let Some(engine) = self.disk_engine() else {
             return;
         };
         #[cfg(feature = "rocksdb")]
-        if engine.reader.engine() == EngineKind::RocksDb {
+        if engine.reader.engine_kind() == EngineKind::RocksDb {
             return crate::rocks::tests::flush_to(engine, level);
         }
         crate::fjall::maintenance_tests::flush_to(engine, level);
     }
 
     /// Returns the engine's files, in the order of their names.
-    pub(super) fn files(&self) -> Vec<PathBuf> {
+    pub(super) fn engine_file_paths(&self) -> Vec<PathBuf> {
         let Self::Real(_, dir) = self else {
             return Vec::new();
         };
@@ -181,7 +181,7 @@ impl FaultyStore {
         }
         // Empty the journals, or fjall would replay the flushed commits and so mask the corruption.
         for journal in self
-            .files()
+            .engine_file_paths()
             .iter()
             .filter(|path| path.extension().is_some_and(|kind| kind == "jnl"))
         {
@@ -191,7 +191,7 @@ impl FaultyStore {
         let is_table =
             |path: &PathBuf| is_rocks(path) || path.parent().unwrap().ends_with("tables");
         let mut flipped = 0;
-        for path in self.files().into_iter().filter(is_table) {
+        for path in self.engine_file_paths().into_iter().filter(is_table) {
             let bytes = fs::read(&path).unwrap();
             let Some(data) = find_bytes(&bytes, &value[100..132]) else {
                 continue;
@@ -214,7 +214,7 @@ impl FaultyStore {
     /// Fills the small test disk until only `left` bytes or inodes are free.
     pub(super) fn fill_disk(&mut self, resource: DiskResource, left: u64) {
         if let Self::Simulated(engine, _) = self {
-            return engine.set_full(left == 0);
+            return engine.set_disk_full(left == 0);
         }
         let ballast = env::temp_dir().join("ballast");
         fs::create_dir(&ballast).unwrap();
@@ -233,7 +233,7 @@ impl FaultyStore {
 
     pub(super) fn free_disk(&mut self) {
         match self {
-            Self::Simulated(engine, _) => engine.set_full(false),
+            Self::Simulated(engine, _) => engine.set_disk_full(false),
             Self::Real(..) => fs::remove_dir_all(env::temp_dir().join("ballast")).unwrap(),
         }
     }

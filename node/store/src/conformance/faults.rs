@@ -17,8 +17,8 @@ use bytes::Bytes;
 use quorate_core::{
     model::key::successor,
     storage::{
-        BucketId, MERKLE_SEAL_KEY, RecordKey, Table, Unreadable, Write,
-        quarantine::{self, QuarantineKey},
+        BucketId, MERKLE_VALID_MARKER_KEY, RecordKey, Table, Unreadable, Write,
+        stale_record_quarantine::{self, QuarantineKey},
     },
 };
 use rand::Rng as _;
@@ -29,13 +29,13 @@ use super::{
     fault_injection::{DiskResource, FaultyStore, options},
     support::{BlockKind, LsmLevel, compact, wait_until},
 };
-use crate::{CommitError, DiskEngine, EngineKind, OpenError, Persist, ScanBounds};
+use crate::{CommitError, DiskEngine, EngineKind, OpenError, ScanBounds, SyncMode};
 
-const KEYS: u64 = 900;
+const KEY_COUNT: u64 = 900;
 /// The key whose block is corrupted. The next key is deleted, and the one after that has only its old value.
 const CORRUPT_KEY: u64 = 450;
 /// The most keys that the range of one data block can have.
-const BLOCK_KEYS: usize = 30;
+const KEYS_PER_BLOCK_MAX: usize = 30;
 const NO_KEYS: [u64; 0] = [];
 const META_KEY: Bytes = Bytes::from_static(b"state");
 
@@ -44,7 +44,7 @@ fn key(number: u64) -> Bytes {
 }
 
 /// Returns 1,000 bytes that do not compress.
-fn value(number: u64, version: u64) -> Bytes {
+fn incompressible_value(number: u64, version: u64) -> Bytes {
     let mut bytes = vec![0; 1_000];
     Pcg64Mcg::new(u128::from(number << 16 | version << 8)).fill_bytes(&mut bytes[8..]);
     bytes.into()
@@ -67,29 +67,33 @@ impl FaultFixture {
             let state = Write::Put {
                 table: Table::Meta,
                 key: META_KEY,
-                value: value(KEYS, version),
+                value: incompressible_value(KEY_COUNT, version),
             };
-            case.store.engine().commit(&[state], Persist::Now).unwrap();
-            let changed = (0..KEYS).filter(|number| version == 1 || number % 3 != 2);
+            case.store.engine().commit(&[state], SyncMode::Now).unwrap();
+            let changed = (0..KEY_COUNT).filter(|number| version == 1 || number % 3 != 2);
             let new = |number: u64| {
-                (version == 1 || number.is_multiple_of(3)).then(|| value(number, version))
+                (version == 1 || number.is_multiple_of(3))
+                    .then(|| incompressible_value(number, version))
             };
-            case.set(changed.map(|number| (number, new(number))).collect())
+            case.commit_changes(changed.map(|number| (number, new(number))).collect())
                 .unwrap();
-            case.store.flush_to(level);
+            case.store.flush_to_level(level);
         }
         case
     }
 
-    fn corrupted(kind: Option<EngineKind>, level: LsmLevel, block: BlockKind) -> Self {
+    fn with_corrupt_block(kind: Option<EngineKind>, level: LsmLevel, block: BlockKind) -> Self {
         let mut case = Self::new(kind, level);
-        case.store
-            .corrupt(&key(CORRUPT_KEY), &value(CORRUPT_KEY, 2), block);
+        case.store.corrupt(
+            &key(CORRUPT_KEY),
+            &incompressible_value(CORRUPT_KEY, 2),
+            block,
+        );
         case.store.restart();
         case
     }
 
-    fn set(&mut self, changes: Vec<(u64, Option<Bytes>)>) -> Result<(), CommitError> {
+    fn commit_changes(&mut self, changes: Vec<(u64, Option<Bytes>)>) -> Result<(), CommitError> {
         let write = |(number, value): (u64, Option<Bytes>)| {
             let (table, key) = (Table::Objects, key(number));
             match value {
@@ -98,13 +102,13 @@ impl FaultFixture {
             }
         };
         let writes: Vec<_> = changes.iter().cloned().map(write).collect();
-        self.store.engine().commit(&writes, Persist::Now)?;
+        self.store.engine().commit(&writes, SyncMode::Now)?;
         self.model.extend(changes);
         Ok(())
     }
 
     /// Checks that every key is current or unreadable, and returns the unreadable ones.
-    fn unreadable(&mut self) -> Vec<u64> {
+    fn verify_and_list_unreadable(&mut self) -> Vec<u64> {
         let mut unreadable = Vec::new();
         for (number, expected) in &self.model {
             match self.store.get(Table::Objects, &key(*number)) {
@@ -140,12 +144,12 @@ impl FaultFixture {
     /// restores it. Returns the keys whose values were lost.
     fn check_gaps_and_refill(&mut self) -> Vec<u64> {
         let scanned = self.scan(Table::Objects).unwrap();
-        let mut lost = self.unreadable();
-        let gaps = self.store.gaps();
-        for number in 0..KEYS {
+        let mut lost = self.verify_and_list_unreadable();
+        let gaps = self.store.lost_token_ranges();
+        for number in 0..KEY_COUNT {
             let is_in_gap = gaps
                 .iter()
-                .any(|gap| gap.check_absent(&key(number)).is_err());
+                .any(|gap| gap.check_key_not_lost(&key(number)).is_err());
             let is_absent = scanned
                 .binary_search_by_key(&&key(number), |(key, _)| key)
                 .is_err();
@@ -168,26 +172,34 @@ impl FaultFixture {
 
         assert_eq!(self.store.disk_engine().and_then(compact), None);
         self.store.restart();
-        assert_eq!((&self.unreadable(), &self.store.gaps()), (&lost, &gaps));
-        assert!(self.store.get(Table::Meta, &META_KEY) == Ok(Some(value(KEYS, 2))));
+        assert_eq!(
+            (
+                &self.verify_and_list_unreadable(),
+                &self.store.lost_token_ranges()
+            ),
+            (&lost, &gaps)
+        );
+        assert!(
+            self.store.get(Table::Meta, &META_KEY) == Ok(Some(incompressible_value(KEY_COUNT, 2)))
+        );
 
         lost.retain(|number| self.model[number].is_some());
-        self.set(
+        self.commit_changes(
             lost.iter()
                 .map(|number| (*number, self.model[number].clone()))
                 .collect(),
         )
         .unwrap();
         let closes: Vec<_> = gaps.iter().map(|gap| gap.delete_marker()).collect();
-        self.store.engine().commit(&closes, Persist::Now).unwrap();
-        assert_eq!(self.unreadable(), NO_KEYS);
+        self.store.engine().commit(&closes, SyncMode::Now).unwrap();
+        assert_eq!(self.verify_and_list_unreadable(), NO_KEYS);
         lost
     }
 
     fn check_loss_of_one_block(&mut self) {
         let lost = self.check_gaps_and_refill();
         assert!(
-            lost.contains(&CORRUPT_KEY) && lost.len() <= BLOCK_KEYS,
+            lost.contains(&CORRUPT_KEY) && lost.len() <= KEYS_PER_BLOCK_MAX,
             "{lost:?}"
         );
     }
@@ -204,15 +216,15 @@ const LEVELS: [LsmLevel; 3] = [LsmLevel::First, LsmLevel::Middle, LsmLevel::Last
 
 fn corrupt_data_block_becomes_gap_and_keeps_newer_writes(kind: Option<EngineKind>) {
     for level in LEVELS {
-        let mut case = FaultFixture::corrupted(kind, level, BlockKind::Data);
+        let mut case = FaultFixture::with_corrupt_block(kind, level, BlockKind::Data);
         let neighbours = [CORRUPT_KEY - 1, CORRUPT_KEY + 2];
-        case.set(
+        case.commit_changes(
             neighbours
-                .map(|number| (number, Some(value(number, 3))))
+                .map(|number| (number, Some(incompressible_value(number, 3))))
                 .into(),
         )
         .unwrap();
-        let lost = case.unreadable();
+        let lost = case.verify_and_list_unreadable();
         assert!(
             !neighbours.iter().any(|number| lost.contains(number)),
             "{level:?}"
@@ -223,7 +235,8 @@ fn corrupt_data_block_becomes_gap_and_keeps_newer_writes(kind: Option<EngineKind
 
 fn corrupt_index_block_loses_values_only_within_gaps(kind: Option<EngineKind>) {
     for level in LEVELS {
-        let lost = FaultFixture::corrupted(kind, level, BlockKind::Index).check_gaps_and_refill();
+        let lost =
+            FaultFixture::with_corrupt_block(kind, level, BlockKind::Index).check_gaps_and_refill();
         assert!(
             lost.len() < if level == LsmLevel::First { 330 } else { 100 },
             "{level:?}: {lost:?}"
@@ -233,9 +246,12 @@ fn corrupt_index_block_loses_values_only_within_gaps(kind: Option<EngineKind>) {
 
 fn corrupt_filter_block_loses_nothing(kind: Option<EngineKind>) {
     for level in LEVELS {
-        let mut case = FaultFixture::corrupted(kind, level, BlockKind::Filter);
+        let mut case = FaultFixture::with_corrupt_block(kind, level, BlockKind::Filter);
         assert_eq!(
-            (case.unreadable(), case.store.gaps()),
+            (
+                case.verify_and_list_unreadable(),
+                case.store.lost_token_ranges()
+            ),
             (vec![], vec![]),
             "{level:?}"
         );
@@ -253,9 +269,9 @@ fn full_disk_rejects_commits_serves_reads_and_recovers(kind: Option<EngineKind>)
         let mut versions = 3..;
         let mut overwrite = |case: &mut FaultFixture| {
             let version = versions.next().unwrap();
-            let outcome = case.set(
+            let outcome = case.commit_changes(
                 (0..50)
-                    .map(|number| (number, Some(value(number, version))))
+                    .map(|number| (number, Some(incompressible_value(number, version))))
                     .collect(),
             );
             assert!(
@@ -265,7 +281,7 @@ fn full_disk_rejects_commits_serves_reads_and_recovers(kind: Option<EngineKind>)
             outcome.is_ok()
         };
         wait_until("a commit is rejected", || !overwrite(&mut case));
-        assert_eq!(case.unreadable(), NO_KEYS);
+        assert_eq!(case.verify_and_list_unreadable(), NO_KEYS);
         case.store.free_disk();
         wait_until("commits resume", || overwrite(&mut case));
         assert_eq!(case.check_gaps_and_refill(), NO_KEYS);
@@ -278,7 +294,7 @@ fn full_disk_during_repair_causes_no_further_loss(kind: Option<EngineKind>) {
         return;
     };
     for (resource, step) in [(DiskResource::Bytes, 128 << 10), (DiskResource::Inodes, 1)] {
-        let mut case = FaultFixture::corrupted(kind, LsmLevel::First, BlockKind::Data);
+        let mut case = FaultFixture::with_corrupt_block(kind, LsmLevel::First, BlockKind::Data);
         for left in (0..).step_by(step) {
             case.store.fill_disk(resource, left);
             let is_repaired = case.scan(Table::Objects).is_ok();
@@ -287,13 +303,13 @@ fn full_disk_during_repair_causes_no_further_loss(kind: Option<EngineKind>) {
                 "a scan has passed the corrupt block"
             );
             assert!(
-                (1..=BLOCK_KEYS + 2).contains(&case.unreadable().len()),
+                (1..=KEYS_PER_BLOCK_MAX + 2).contains(&case.verify_and_list_unreadable().len()),
                 "{resource:?}: {left}"
             );
             assert_eq!(
                 case.store
                     .disk_engine()
-                    .and_then(|engine| engine.reader.failure()),
+                    .and_then(|engine| engine.reader.fatal_error()),
                 None
             );
             if is_repaired {
@@ -304,7 +320,7 @@ fn full_disk_during_repair_causes_no_further_loss(kind: Option<EngineKind>) {
             case.store.free_disk();
             case.store.restart();
         }
-        wait_until("commits resume", || case.set(Vec::new()).is_ok());
+        wait_until("commits resume", || case.commit_changes(Vec::new()).is_ok());
         case.check_loss_of_one_block();
     }
 }
@@ -313,25 +329,25 @@ fn repair_resumes_after_full_disk_is_freed(kind: Option<EngineKind>) {
     let Some(_) = rerun_on_small_disk() else {
         return;
     };
-    let mut case = FaultFixture::corrupted(kind, LsmLevel::Last, BlockKind::Data);
+    let mut case = FaultFixture::with_corrupt_block(kind, LsmLevel::Last, BlockKind::Data);
     case.store.fill_disk(DiskResource::Bytes, 0);
     assert!(case.scan(Table::Objects).is_err());
-    assert_eq!(case.store.gaps(), []);
+    assert_eq!(case.store.lost_token_ranges(), []);
     case.store.free_disk();
     wait_until("the block is repaired", || {
         case.scan(Table::Objects).is_ok()
     });
-    wait_until("commits resume", || case.set(Vec::new()).is_ok());
+    wait_until("commits resume", || case.commit_changes(Vec::new()).is_ok());
     case.check_loss_of_one_block();
 }
 
 fn repair_quarantines_possibly_superseded_records(kind: Option<EngineKind>) {
-    let mut case = FaultFixture::corrupted(kind, LsmLevel::First, BlockKind::Data);
+    let mut case = FaultFixture::with_corrupt_block(kind, LsmLevel::First, BlockKind::Data);
     let lost = case.check_gaps_and_refill();
     let parse = |(key, value)| {
         Some((
             QuarantineKey::parse(&key)?.key.store_key(),
-            quarantine::decode_value(&value)?.1,
+            stale_record_quarantine::decode_value(&value)?.1,
         ))
     };
     let quarantined: BTreeMap<_, _> = case
@@ -340,10 +356,10 @@ fn repair_quarantines_possibly_superseded_records(kind: Option<EngineKind>) {
         .into_iter()
         .filter_map(parse)
         .collect();
-    assert!(!lost.is_empty() && quarantined.len() <= BLOCK_KEYS);
+    assert!(!lost.is_empty() && quarantined.len() <= KEYS_PER_BLOCK_MAX);
     assert!(
         lost.iter()
-            .all(|number| quarantined[&key(*number)] == value(*number, 1))
+            .all(|number| quarantined[&key(*number)] == incompressible_value(*number, 1))
     );
     assert!(case.dir().join("engine.damaged-1").exists());
 }
@@ -353,15 +369,18 @@ fn multiple_corrupt_blocks_lose_only_their_ranges(kind: Option<EngineKind>) {
     // Key 0 shares a block with the commit number. The last victim is in a level below another corrupt block.
     let victims = [(0, 2), (150, 2), (CORRUPT_KEY, 2), (CORRUPT_KEY + 2, 1)];
     for (number, version) in victims {
-        case.store
-            .corrupt(&key(number), &value(number, version), BlockKind::Data);
+        case.store.corrupt(
+            &key(number),
+            &incompressible_value(number, version),
+            BlockKind::Data,
+        );
     }
     case.store.restart();
     let lost = case.check_gaps_and_refill();
     let is_near_victim = |number: &u64| {
         victims
             .iter()
-            .any(|(at, _)| at.abs_diff(*number) < BLOCK_KEYS as u64)
+            .any(|(at, _)| at.abs_diff(*number) < KEYS_PER_BLOCK_MAX as u64)
     };
     assert!(
         lost.len() >= victims.len() && lost.iter().all(is_near_victim),
@@ -371,18 +390,24 @@ fn multiple_corrupt_blocks_lose_only_their_ranges(kind: Option<EngineKind>) {
 
 fn corrupt_index_below_corrupt_block_resurrects_no_value(kind: Option<EngineKind>) {
     let mut case = FaultFixture::new(kind, LsmLevel::First);
-    case.store
-        .corrupt(&key(CORRUPT_KEY), &value(CORRUPT_KEY, 2), BlockKind::Data);
-    case.store
-        .corrupt(&key(CORRUPT_KEY), &value(CORRUPT_KEY, 1), BlockKind::Index);
+    case.store.corrupt(
+        &key(CORRUPT_KEY),
+        &incompressible_value(CORRUPT_KEY, 2),
+        BlockKind::Data,
+    );
+    case.store.corrupt(
+        &key(CORRUPT_KEY),
+        &incompressible_value(CORRUPT_KEY, 1),
+        BlockKind::Index,
+    );
     case.store.restart();
     assert!(case.check_gaps_and_refill().contains(&CORRUPT_KEY));
 }
 
 fn compaction_repairs_unread_corrupt_block(kind: Option<EngineKind>) {
-    let mut case = FaultFixture::corrupted(kind, LsmLevel::First, BlockKind::Data);
+    let mut case = FaultFixture::with_corrupt_block(kind, LsmLevel::First, BlockKind::Data);
     assert_eq!(case.store.disk_engine().and_then(compact), None);
-    assert_ne!(case.store.gaps(), []);
+    assert_ne!(case.store.lost_token_ranges(), []);
     case.check_loss_of_one_block();
 }
 
@@ -395,10 +420,13 @@ fn node_metadata_is_restored_only_from_current_copy(kind: Option<EngineKind>) {
         key: "other".into(),
         value: Bytes::new(),
     };
-    case.store.engine().commit(&[other], Persist::Now).unwrap();
-    case.store.flush_to(LsmLevel::First);
-    case.store
-        .corrupt(&META_KEY, &value(KEYS, 2), BlockKind::Data);
+    case.store.engine().commit(&[other], SyncMode::Now).unwrap();
+    case.store.flush_to_level(LsmLevel::First);
+    case.store.corrupt(
+        &META_KEY,
+        &incompressible_value(KEY_COUNT, 2),
+        BlockKind::Data,
+    );
     let current = fs::read(&copy).unwrap();
 
     fs::write(&copy, outdated).unwrap();
@@ -406,18 +434,25 @@ fn node_metadata_is_restored_only_from_current_copy(kind: Option<EngineKind>) {
     assert!(matches!(error, OpenError::Corrupt { .. }), "{error}");
     fs::write(&copy, current).unwrap();
     case.store.restart();
-    assert!(case.check_gaps_and_refill().len() <= BLOCK_KEYS);
+    assert!(case.check_gaps_and_refill().len() <= KEYS_PER_BLOCK_MAX);
 }
 
 fn node_metadata_survives_corruption_in_multiple_files(kind: Option<EngineKind>) {
     let mut case = FaultFixture::new(kind, LsmLevel::First);
+    case.store.corrupt(
+        &META_KEY,
+        &incompressible_value(KEY_COUNT, 1),
+        BlockKind::Data,
+    );
+    case.store.corrupt(
+        &key(KEY_COUNT - 18),
+        &incompressible_value(KEY_COUNT - 18, 2),
+        BlockKind::Data,
+    );
     case.store
-        .corrupt(&META_KEY, &value(KEYS, 1), BlockKind::Data);
-    case.store
-        .corrupt(&key(KEYS - 18), &value(KEYS - 18, 2), BlockKind::Data);
-    case.store.corrupt(&key(0), &value(0, 2), BlockKind::Data);
+        .corrupt(&key(0), &incompressible_value(0, 2), BlockKind::Data);
     case.store.restart();
-    assert!(case.check_gaps_and_refill().len() <= 3 * BLOCK_KEYS);
+    assert!(case.check_gaps_and_refill().len() <= 3 * KEYS_PER_BLOCK_MAX);
 }
 
 fn lost_merkle_hashes_cannot_be_marked_valid(kind: Option<EngineKind>) {
@@ -427,25 +462,26 @@ fn lost_merkle_hashes_cannot_be_marked_valid(kind: Option<EngineKind>) {
         key,
         value,
     };
-    let seal = [put(MERKLE_SEAL_KEY.into(), Bytes::new())];
-    let hashes = (1..100).map(|number| put(key(number), value(number, 3)));
+    let seal = [put(MERKLE_VALID_MARKER_KEY.into(), Bytes::new())];
+    let hashes = (1..100).map(|number| put(key(number), incompressible_value(number, 3)));
     case.store
         .engine()
         .commit(
             &hashes.chain(seal.clone()).collect::<Vec<_>>(),
-            Persist::Now,
+            SyncMode::Now,
         )
         .unwrap();
-    case.store.flush_to(LsmLevel::First);
-    case.store.corrupt(&key(50), &value(50, 3), BlockKind::Data);
+    case.store.flush_to_level(LsmLevel::First);
+    case.store
+        .corrupt(&key(50), &incompressible_value(50, 3), BlockKind::Data);
     case.store.restart();
     assert!(case.scan(Table::Trees).is_err());
     wait_until("the block is repaired", || case.scan(Table::Trees).is_ok());
-    case.store.engine().commit(&seal, Persist::Now).unwrap();
+    case.store.engine().commit(&seal, SyncMode::Now).unwrap();
     assert_eq!(
         (
-            case.store.get(Table::Trees, MERKLE_SEAL_KEY),
-            case.store.gaps()
+            case.store.get(Table::Trees, MERKLE_VALID_MARKER_KEY),
+            case.store.lost_token_ranges()
         ),
         (Ok(None), vec![])
     );
@@ -454,7 +490,7 @@ fn lost_merkle_hashes_cannot_be_marked_valid(kind: Option<EngineKind>) {
 fn deleted_wal_is_replaced_at_runtime_or_shutdown(kind: Option<EngineKind>) {
     let mut case = FaultFixture::new(kind, LsmLevel::First);
     let wals = |case: &FaultFixture| {
-        let files = case.store.files().into_iter();
+        let files = case.store.engine_file_paths().into_iter();
         files.filter(|path| {
             path.extension()
                 .is_some_and(|kind| kind == "log" || kind == "jnl")
@@ -462,20 +498,22 @@ fn deleted_wal_is_replaced_at_runtime_or_shutdown(kind: Option<EngineKind>) {
     };
     for (version, keeps_running) in [(3, true), (4, false)] {
         case.store.restart();
-        case.set(vec![(1, Some(value(1, version)))]).unwrap();
+        case.commit_changes(vec![(1, Some(incompressible_value(1, version)))])
+            .unwrap();
         assert_ne!(
             wals(&case)
                 .filter(|wal| fs::remove_file(wal).is_ok())
                 .count(),
             0
         );
-        case.set(vec![(2, Some(value(2, version)))]).unwrap();
+        case.commit_changes(vec![(2, Some(incompressible_value(2, version)))])
+            .unwrap();
         if keeps_running {
             wait_until("there is a WAL again", || wals(&case).count() > 0);
-            case.set(vec![(3, None)]).unwrap();
+            case.commit_changes(vec![(3, None)]).unwrap();
         }
         case.store.restart();
-        assert_eq!(case.unreadable(), NO_KEYS);
+        assert_eq!(case.verify_and_list_unreadable(), NO_KEYS);
     }
 }
 
@@ -490,9 +528,12 @@ fn kill_during_repair_causes_no_further_loss(kind: Option<EngineKind>) {
             .unwrap_err();
         return;
     }
-    let mut case = FaultFixture::corrupted(kind, LsmLevel::First, BlockKind::Data);
-    case.store
-        .corrupt(&META_KEY, &value(KEYS, 2), BlockKind::Data);
+    let mut case = FaultFixture::with_corrupt_block(kind, LsmLevel::First, BlockKind::Data);
+    case.store.corrupt(
+        &META_KEY,
+        &incompressible_value(KEY_COUNT, 2),
+        BlockKind::Data,
+    );
     let mut delay = Duration::from_millis(1);
     loop {
         let mut command = Command::new(env::current_exe().unwrap());

@@ -33,12 +33,12 @@ pub(crate) fn wait_until(description: &str, mut condition: impl FnMut() -> bool)
 
 /// Compacts the whole store, and returns the error if that fails.
 pub(crate) fn compact(engine: &DiskEngine) -> Option<String> {
-    let request_seq = engine.reader.compaction().completed_request + 1;
-    engine.reader.compact(request_seq);
+    let request_seq = engine.reader.compaction_progress().completed_request + 1;
+    engine.reader.request_compaction(request_seq);
     wait_until("the compaction ends", || {
-        engine.reader.compaction().completed_request == request_seq
+        engine.reader.compaction_progress().completed_request == request_seq
     });
-    engine.reader.compaction().failure
+    engine.reader.compaction_progress().failure
 }
 
 pub(crate) fn find_bytes(bytes: &[u8], pattern: &[u8]) -> Option<usize> {

@@ -17,7 +17,7 @@ use rustix::io::Errno;
 
 const SECTOR_BYTES: usize = 4096;
 /// How many retries must fail before a sector counts as bad, and the pause before each.
-const ATTEMPTS: usize = 20;
+const SECTOR_READ_ATTEMPTS: usize = 20;
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// The number of retries if all of a file's sectors fail, which more likely indicates a disk outage.
 const WHOLE_FILE_ATTEMPTS: usize = 120;
@@ -47,7 +47,7 @@ impl BadSectors {
         let handle = File::open(file)?;
         let is_whole_file = (offsets.len() * SECTOR_BYTES) as u64 >= handle.metadata()?.len();
         let check_disk = || {
-            if is_whole_file && !has_readable_neighbour(file)? {
+            if is_whole_file && !is_similar_file_readable(file)? {
                 return Err(Errno::IO.into());
             }
             thread::sleep(RETRY_PAUSE);
@@ -59,21 +59,21 @@ impl BadSectors {
         let attempts = if is_whole_file && offsets.len() > 1 {
             WHOLE_FILE_ATTEMPTS
         } else {
-            ATTEMPTS
+            SECTOR_READ_ATTEMPTS
         };
-        if !keeps_failing(attempts, || fails_at(&handle, offsets[0]), check_disk)? {
+        if !keeps_failing(attempts, || read_fails_at(&handle, offsets[0]), check_disk)? {
             return Ok(None);
         }
         let found = Self {
             file: file.to_owned(),
             offsets,
         };
-        found.check_unchanged()?;
+        found.check_still_unreadable()?;
         Ok(Some(found))
     }
 
     /// Fails unless exactly these sectors are still unreadable. Call it before discarding their data.
-    pub(crate) fn check_unchanged(&self) -> io::Result<()> {
+    pub(crate) fn check_still_unreadable(&self) -> io::Result<()> {
         let is_unchanged = failing_offsets(&self.file)? == self.offsets;
         is_unchanged
             .then_some(())
@@ -81,7 +81,7 @@ impl BadSectors {
     }
 }
 
-fn fails_at(file: &File, offset: u64) -> io::Result<bool> {
+fn read_fails_at(file: &File, offset: u64) -> io::Result<bool> {
     match file.read_at(&mut [0; SECTOR_BYTES], offset) {
         Err(error) if !is_eio(&error) => Err(error),
         read => Ok(read.is_err()),
@@ -92,13 +92,13 @@ fn failing_offsets(path: &Path) -> io::Result<Vec<u64>> {
     let file = File::open(path)?;
     let mut offsets = Vec::new();
     for offset in (0..file.metadata()?.len()).step_by(SECTOR_BYTES) {
-        offsets.extend(fails_at(&file, offset)?.then_some(offset));
+        offsets.extend(read_fails_at(&file, offset)?.then_some(offset));
     }
     Ok(offsets)
 }
 
 /// Returns whether a file of the same kind, in the same folder, is readable.
-fn has_readable_neighbour(file: &Path) -> io::Result<bool> {
+fn is_similar_file_readable(file: &Path) -> io::Result<bool> {
     let paths = file
         .with_file_name("")
         .read_dir()?
@@ -107,7 +107,7 @@ fn has_readable_neighbour(file: &Path) -> io::Result<bool> {
     let mut same_kind = paths.filter(|path| path.extension() == file.extension());
     Ok(same_kind.any(|path| {
         matches!(
-            File::open(path).and_then(|other| fails_at(&other, 0)),
+            File::open(path).and_then(|other| read_fails_at(&other, 0)),
             Ok(false)
         )
     }))

@@ -20,22 +20,23 @@ use std::{collections::BTreeSet, path::Path, time::SystemTime};
 
 use bytes::Bytes;
 use quorate_core::storage::{
-    BucketId, MERKLE_SEAL_KEY, Table, Write, chunks,
-    gap::Gap,
-    quarantine::{self, QUARANTINE_END, QUARANTINE_PREFIX},
+    BucketId, MERKLE_VALID_MARKER_KEY, Table, Write,
+    lost_range::Gap,
+    record_chunks,
     scan::token_of,
+    stale_record_quarantine::{self, QUARANTINE_KEY_RANGE_END, QUARANTINE_PREFIX},
 };
 use quorate_wire::QuarantineReason;
 
 use super::{
-    adapter::EngineView,
-    key_layout::{self, KeyRange, engine_key, store_key, table_of},
+    engine_adapter::EngineView,
+    key_layout::{self, KeyRange, engine_key, engine_key_to_store_key, table_of},
     maintenance::RepairError,
     writer::Writer,
 };
 
 /// A placeholder gap that makes the node rebuild its derived tables. No bucket has this id.
-const GAP_WITHOUT_RECORDS: Gap = Gap {
+const PLACEHOLDER_LOST_RANGE: Gap = Gap {
     bucket: Some(BucketId(u64::MAX)),
     ..Gap::new(0, 0)
 };
@@ -46,7 +47,7 @@ pub(crate) fn invalidate_row(view: &dyn EngineView, full_key: &[u8], value: &Byt
     let Some(table) = table_of(full_key) else {
         return Vec::new();
     };
-    let key = Bytes::copy_from_slice(store_key(full_key));
+    let key = Bytes::copy_from_slice(engine_key_to_store_key(full_key));
     match table {
         Table::Objects => quarantine_record(view, &key, value)
             .unwrap_or_else(|| vec![Write::Delete { table, key }]),
@@ -67,13 +68,14 @@ pub(crate) fn invalidate_row(view: &dyn EngineView, full_key: &[u8], value: &Byt
 /// Returns the writes that move a record to the quarantine, or `None` if some of its chunks are gone.
 fn quarantine_record(view: &dyn EngineView, key: &Bytes, head: &Bytes) -> Option<Vec<Write>> {
     let mut record = head.to_vec();
-    for chunk in chunks::keys(key, head) {
+    for chunk in record_chunks::chunk_keys(key, head) {
         record.extend(view.get(&engine_key(Table::Chunks, &chunk)).ok()??);
     }
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
     let now_ms = u64::try_from(now.unwrap_or_default().as_millis()).unwrap_or(0);
     let reason = QuarantineReason::LostWrites;
-    let mut writes = quarantine::move_record(reason, now_ms, Table::Objects, key, &record.into());
+    let mut writes =
+        stale_record_quarantine::move_record(reason, now_ms, Table::Objects, key, &record.into());
     // A commit that waits for this repair may rely on the chunks.
     writes.retain(|write| write.table() != Table::Chunks);
     (!writes.is_empty()).then_some(writes)
@@ -85,7 +87,7 @@ fn quarantine_record(view: &dyn EngineView, key: &Bytes, head: &Bytes) -> Option
 /// # Errors
 ///
 /// If the node's metadata is affected, and the writer has no copy of it.
-pub(crate) fn writes_for_loss(
+pub(crate) fn writes_recording_loss(
     writer: &Writer,
     corrupt: &dyn EngineView,
     surviving: &dyn EngineView,
@@ -96,36 +98,45 @@ pub(crate) fn writes_for_loss(
     let mut gaps = BTreeSet::new();
     for range in lost {
         for table in Table::ALL {
-            let Some(range) = key_layout::within_prefix(range, &[table as u8]) else {
+            let Some(range) = key_layout::clamp_range_to_prefix(range, &[table as u8]) else {
                 continue;
             };
             match table {
-                Table::Objects => gaps.extend(key_layout::record_gaps(&range, buckets.as_deref())),
-                Table::Chunks => gaps.extend(chunk_gaps(surviving, &range, buckets.as_deref())),
+                Table::Objects => gaps.extend(key_layout::lost_record_token_ranges(
+                    &range,
+                    buckets.as_deref(),
+                )),
+                Table::Chunks => gaps.extend(lost_ranges_for_chunks(
+                    surviving,
+                    &range,
+                    buckets.as_deref(),
+                )),
                 Table::Meta => batch.extend(restore_node_metadata(writer, corrupt, &range)?),
                 Table::Hints => {}
                 Table::Trees => batch.push(Write::Delete {
                     table,
-                    key: MERKLE_SEAL_KEY.into(),
+                    key: MERKLE_VALID_MARKER_KEY.into(),
                 }),
-                Table::Index | Table::Feed | Table::DueWork => gaps.extend([GAP_WITHOUT_RECORDS]),
+                Table::Index | Table::Feed | Table::DueWork => {
+                    gaps.extend([PLACEHOLDER_LOST_RANGE])
+                }
             }
         }
     }
     let gaps = gaps
         .into_iter()
-        .flat_map(|gap| gap.distinct_from(&writer.earlier_gaps));
+        .flat_map(|gap| gap.cover_with_distinct_gaps(&writer.earlier_gaps));
     batch.extend(gaps.map(Gap::put_marker));
     Ok(batch)
 }
 
 /// Returns the gaps that cover the records whose chunks were in the range `lost`.
-fn chunk_gaps(
+fn lost_ranges_for_chunks(
     surviving: &dyn EngineView,
     lost: &KeyRange,
     buckets: Option<&[BucketId]>,
 ) -> Vec<Gap> {
-    let tokens = key_layout::tokens_after_prefix(lost, &[Table::Chunks as u8]);
+    let tokens = key_layout::token_range_of_key_range(lost, &[Table::Chunks as u8]);
     let Some(buckets) = buckets else {
         return vec![tokens];
     };
@@ -143,8 +154,8 @@ fn chunk_gaps(
             let Ok((key, head)) = entry else {
                 return Some(widest);
             };
-            let key = store_key(&key);
-            if chunks::keys(key, &head).any(is_lost) {
+            let key = engine_key_to_store_key(&key);
+            if record_chunks::chunk_keys(key, &head).any(is_lost) {
                 let first = token_of(key);
                 gap.get_or_insert(Gap { first, ..widest }).last = first;
             }
@@ -162,7 +173,7 @@ fn restore_node_metadata(
 ) -> Result<Vec<Write>, RepairError> {
     let table = Table::Meta;
     if engine_key(table, QUARANTINE_PREFIX) <= lost.start
-        && lost.end <= engine_key(table, QUARANTINE_END)
+        && lost.end <= engine_key(table, QUARANTINE_KEY_RANGE_END)
     {
         return Ok(Vec::new());
     }

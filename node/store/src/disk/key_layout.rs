@@ -14,13 +14,13 @@ use quorate_core::{
     model::key::prefix_upper_bound,
     storage::{
         BucketId, KEY_BYTES_MAX, ScanBounds, Table,
-        gap::Gap,
+        lost_range::Gap,
         scan::{bucket_of, token_of},
     },
 };
 
 /// The key that stores the number of the last commit. No table has this prefix.
-pub(crate) const SEQUENCE_KEY: [u8; 1] = [0];
+pub(crate) const LAST_COMMIT_NUMBER_KEY: [u8; 1] = [0];
 
 /// A range of the engine's keys.
 pub(crate) type KeyRange = Range<Vec<u8>>;
@@ -34,18 +34,18 @@ pub(crate) fn table_of(engine_key: &[u8]) -> Option<Table> {
 
 /// Returns the engine's key for a store key.
 pub(crate) fn engine_key(table: Table, key: &[u8]) -> Vec<u8> {
-    key_in_bucket(table, bucket_of(key), key)
+    engine_key_in_bucket(table, bucket_of(key), key)
 }
 
 /// Reverses [`engine_key`].
-pub(crate) fn store_key(engine_key: &[u8]) -> &[u8] {
+pub(crate) fn engine_key_to_store_key(engine_key: &[u8]) -> &[u8] {
     let is_record = engine_key.first() == Some(&(Table::Objects as u8));
     let prefix_bytes = if is_record { 9 } else { 1 };
     engine_key.get(prefix_bytes..).unwrap_or_default()
 }
 
 /// Returns the engine's key for a key or a bound. Only the table of records has buckets.
-pub(crate) fn key_in_bucket(table: Table, bucket: BucketId, key: &[u8]) -> Vec<u8> {
+pub(crate) fn engine_key_in_bucket(table: Table, bucket: BucketId, key: &[u8]) -> Vec<u8> {
     // Truncate long bounds, which may come from a client's cursor and make fjall panic. The result is the
     // same, because the truncated bound is still longer than any stored key.
     let key = &key[..key.len().min(KEY_BYTES_MAX + 1)];
@@ -60,7 +60,9 @@ pub(crate) fn key_in_bucket(table: Table, bucket: BucketId, key: &[u8]) -> Vec<u
 
 /// Returns the engine's keys for a scan. A scan of records must name its bucket.
 pub(crate) fn engine_range(table: Table, bounds: &ScanBounds) -> KeyRange {
-    let key = |bound: &[u8]| key_in_bucket(table, bounds.only_bucket.unwrap_or(BucketId(0)), bound);
+    let key = |bound: &[u8]| {
+        engine_key_in_bucket(table, bounds.only_bucket.unwrap_or(BucketId(0)), bound)
+    };
     let end = match &bounds.end[..] {
         [] => prefix_upper_bound(&key(&[])).to_vec(),
         end => key(end),
@@ -70,19 +72,19 @@ pub(crate) fn engine_range(table: Table, bounds: &ScanBounds) -> KeyRange {
 
 /// Returns the engine's keys for the records of a bucket that have the tokens of `gap`.
 pub(crate) fn record_range(bucket: BucketId, gap: Gap) -> KeyRange {
-    let key = |token: u64| key_in_bucket(Table::Objects, bucket, &token.to_be_bytes());
+    let key = |token: u64| engine_key_in_bucket(Table::Objects, bucket, &token.to_be_bytes());
     key(gap.first)..prefix_upper_bound(&key(gap.last)).into()
 }
 
 /// Returns the part of `range` whose keys begin with `prefix`, unless it is empty.
-pub(crate) fn within_prefix(range: &KeyRange, prefix: &[u8]) -> Option<KeyRange> {
+pub(crate) fn clamp_range_to_prefix(range: &KeyRange, prefix: &[u8]) -> Option<KeyRange> {
     let part = range.start.clone().max(prefix.into())
         ..range.end.clone().min(prefix_upper_bound(prefix).into());
     (!part.is_empty()).then_some(part)
 }
 
 /// Returns the range of the 64-bit numbers that follow `prefix` in `range`. Its bounds may be partial keys.
-pub(crate) fn tokens_after_prefix(range: &KeyRange, prefix: &[u8]) -> Gap {
+pub(crate) fn token_range_of_key_range(range: &KeyRange, prefix: &[u8]) -> Gap {
     let token = |key: &[u8]| key.strip_prefix(prefix).map(token_of);
     Gap::new(
         token(&range.start).unwrap_or(0),
@@ -91,16 +93,16 @@ pub(crate) fn tokens_after_prefix(range: &KeyRange, prefix: &[u8]) -> Gap {
 }
 
 /// Returns the token ranges of the records in `lost`. `buckets` lists all non-empty buckets, if known.
-pub(crate) fn record_gaps(lost: &KeyRange, buckets: Option<&[BucketId]>) -> Vec<Gap> {
+pub(crate) fn lost_record_token_ranges(lost: &KeyRange, buckets: Option<&[BucketId]>) -> Vec<Gap> {
     let gap_in = |bucket: BucketId| {
-        let prefix = key_in_bucket(Table::Objects, bucket, &[]);
-        let tokens = tokens_after_prefix(&within_prefix(lost, &prefix)?, &prefix);
+        let prefix = engine_key_in_bucket(Table::Objects, bucket, &[]);
+        let tokens = token_range_of_key_range(&clamp_range_to_prefix(lost, &prefix)?, &prefix);
         Some(Gap {
             bucket: Some(bucket),
             ..tokens
         })
     };
-    let ids = tokens_after_prefix(lost, &[Table::Objects as u8]);
+    let ids = token_range_of_key_range(lost, &[Table::Objects as u8]);
     match buckets {
         _ if ids.first == ids.last => Vec::from_iter(gap_in(BucketId(ids.first))),
         Some(buckets) => buckets.iter().copied().filter_map(gap_in).collect(),
@@ -124,7 +126,7 @@ mod tests {
     fn record_engine_key_matches_golden_bytes() {
         let golden = b"\x01\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\x03k";
         assert_eq!(key(3, 2), golden);
-        assert_eq!(store_key(golden), &golden[9..]);
+        assert_eq!(engine_key_to_store_key(golden), &golden[9..]);
     }
 
     #[test]
@@ -150,7 +152,7 @@ mod tests {
                 vec![(9, END)],
             ),
         ] {
-            let found = record_gaps(&(low..high), buckets);
+            let found = lost_record_token_ranges(&(low..high), buckets);
             let found: Vec<_> = found.iter().map(|gap| (gap.first, gap.last)).collect();
             assert_eq!(found, expected);
         }

@@ -6,10 +6,10 @@ use std::{
     thread::{self, JoinHandle},
 };
 
-use super::{adapter::EngineAdapter, writer::SharedWriter};
-use crate::{directory::OpenError, engine::TrimmedJournal};
+use super::{engine_adapter::EngineAdapter, writer::SharedWriter};
+use crate::{data_directory::OpenError, engine::TrimmedJournal};
 
-/// Serves an engine's [queue](EngineAdapter::queue) and reclaims space, until the queue says to stop.
+/// Serves an engine's [queue](EngineAdapter::maintenance_queue) and reclaims space, until the queue says to stop.
 pub(crate) type MaintenanceFn = Box<dyn FnOnce(&SharedWriter) + Send>;
 
 /// An engine that has just been opened.
@@ -64,7 +64,9 @@ impl MaintenanceThread {
 
 impl Drop for MaintenanceThread {
     fn drop(&mut self) {
-        self.adapter.queue().update(|state| state.stop = true);
+        self.adapter
+            .maintenance_queue()
+            .update_and_notify(|state| state.stop = true);
         // Hold the writer's lock, so that the engine does not close in the middle of a repair.
         let writer = self.writer.lock();
         self.adapter.close();

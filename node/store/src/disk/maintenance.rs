@@ -11,15 +11,15 @@ use std::{
     time::{Duration, Instant},
 };
 
-use quorate_core::effect::api::CompactionProgress;
+use quorate_core::effect::node_io::CompactionProgress;
 
-use crate::{directory::corruption_report_path, engine::CommitError, options::MIB};
+use crate::{data_directory::corruption_report_path, engine::CommitError, options::MIB};
 
 /// How often the maintenance thread looks for work while a fjall store changes.
-pub(crate) const TICK: Duration = Duration::from_millis(250);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The pause after a failed repair is this, plus four times the duration of the attempt.
-const REPAIR_PAUSE: Duration = Duration::from_secs(2);
+const REPAIR_RETRY_PAUSE: Duration = Duration::from_secs(2);
 
 /// If two repairs within this time find no corruption, the second counts as failed, which causes a backoff.
 const NOOP_REPAIR_WINDOW: Duration = Duration::from_mins(10);
@@ -59,8 +59,8 @@ impl From<io::Error> for RepairError {
 }
 
 impl From<WriteError> for RepairError {
-    fn from(halt: WriteError) -> Self {
-        Self::Io(halt.to_string())
+    fn from(error: WriteError) -> Self {
+        Self::Io(error.to_string())
     }
 }
 
@@ -132,40 +132,44 @@ pub(crate) struct ReclaimPolicy {
 impl MaintenanceState {
     /// True if the maintenance thread must interrupt its compaction: the engine closes, or reads and
     /// commits wait for a repair.
-    pub(crate) const fn must_interrupt(&self) -> bool {
+    pub(crate) const fn must_interrupt_compaction(&self) -> bool {
         self.stop || (self.repair_request.is_some() && self.failed_repair.is_none())
     }
 }
 
 impl MaintenanceQueue {
-    pub(crate) fn state(&self) -> MutexGuard<'_, MaintenanceState> {
+    pub(crate) fn lock_state(&self) -> MutexGuard<'_, MaintenanceState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Changes the state, and wakes the threads that wait for that.
-    pub(crate) fn update(&self, change: impl FnOnce(&mut MaintenanceState)) {
-        change(&mut self.state());
+    pub(crate) fn update_and_notify(&self, change: impl FnOnce(&mut MaintenanceState)) {
+        change(&mut self.lock_state());
         self.changed.notify_all();
     }
 
     /// Rejects all further commits.
-    pub(crate) fn fail(&self, operation: &str, error: &impl fmt::Display) -> WriteError {
-        let mut state = self.state();
+    pub(crate) fn mark_store_failed(
+        &self,
+        operation: &str,
+        error: &impl fmt::Display,
+    ) -> WriteError {
+        let mut state = self.lock_state();
         let reason = state
             .failure
             .get_or_insert_with(|| format!("{operation} failed: {error}"));
         WriteError::Error(CommitError::Failed(reason.clone()))
     }
 
-    /// Returns the error of the first call of [`fail`](Self::fail), if there was one.
+    /// Returns the error of the first call of [`mark_store_failed`](Self::mark_store_failed), if there was one.
     pub(crate) fn check_not_failed(&self) -> Result<(), WriteError> {
         let failed = |reason| Err(WriteError::Error(CommitError::Failed(reason)));
-        self.state().failure.clone().map_or(Ok(()), failed)
+        self.lock_state().failure.clone().map_or(Ok(()), failed)
     }
 
     /// Fails if the engine is closing or has failed, in which case a repair must stop.
     pub(crate) fn check_running(&self) -> Result<(), RepairError> {
-        if self.state().stop {
+        if self.lock_state().stop {
             return Err(RepairError::Io("the store is closing".to_owned()));
         }
         Ok(self.check_not_failed()?)
@@ -178,7 +182,7 @@ impl MaintenanceQueue {
         error: &(impl fmt::Display + ?Sized),
     ) -> WriteError {
         let (key, error) = (key.to_vec(), error.to_string());
-        self.update(|state| {
+        self.update_and_notify(|state| {
             _ = state
                 .repair_request
                 .get_or_insert(RepairRequest { key, error });
@@ -188,10 +192,11 @@ impl MaintenanceQueue {
 
     /// Blocks during the first attempt at a pending repair. Fails if the repair is still pending afterwards.
     pub(crate) fn await_repair(&self) -> Result<(), RepairError> {
-        let waited = self.changed.wait_while(self.state(), |state| {
+        let waited = self.changed.wait_while(self.lock_state(), |state| {
             // Also wait out the backoff after a repair that found nothing: the record may well be readable.
             let is_paused = matches!(state.failed_repair, Some((RepairError::NothingFound, _)));
-            (state.must_interrupt() || is_paused && state.failure.is_none()) && !state.stop
+            (state.must_interrupt_compaction() || is_paused && state.failure.is_none())
+                && !state.stop
         });
         let failed = waited
             .unwrap_or_else(PoisonError::into_inner)
@@ -208,7 +213,7 @@ impl MaintenanceQueue {
         repair: impl FnOnce(&RepairRequest) -> Result<bool, RepairError>,
     ) {
         let began = Instant::now();
-        let state = self.state();
+        let state = self.lock_state();
         let is_due = state
             .failed_repair
             .as_ref()
@@ -224,7 +229,7 @@ impl MaintenanceQueue {
         let error = match self.check_running().and_then(|()| repair(&request)) {
             Ok(false) if was_noop && !was_failing => RepairError::NothingFound,
             Ok(has_found) => {
-                return self.update(|state| {
+                return self.update_and_notify(|state| {
                     (state.repair_request, state.failed_repair) = (None, None);
                     state.noop_repair_at = (!has_found).then_some(began);
                     state.repairs += 1;
@@ -235,26 +240,32 @@ impl MaintenanceQueue {
         if matches!(error, RepairError::Unrepairable(_)) {
             // If the report is lost, a later read finds the corruption again.
             let _ = fs::write(corruption_report_path(dir), &request.error);
-            self.fail("a repair", &error);
+            self.mark_store_failed("a repair", &error);
         } else if !was_failing {
             tracing::error!(cause = request.error, %error, "the store cannot be repaired yet; retrying");
         }
-        let due = Instant::now() + REPAIR_PAUSE + began.elapsed() * 4;
-        self.update(|state| state.failed_repair = Some((error, due)));
+        let due = Instant::now() + REPAIR_RETRY_PAUSE + began.elapsed() * 4;
+        self.update_and_notify(|state| state.failed_repair = Some((error, due)));
     }
 
     /// Like [`sleep`](Self::sleep), but also ends when a compaction is requested.
     pub(crate) fn sleep_until_needed(&self, time: Duration) {
         let is_idle = |state: &mut MaintenanceState| {
-            !state.must_interrupt()
+            !state.must_interrupt_compaction()
                 && state.requested_compaction <= state.compaction.completed_request
         };
-        drop(self.changed.wait_timeout_while(self.state(), time, is_idle));
+        drop(
+            self.changed
+                .wait_timeout_while(self.lock_state(), time, is_idle),
+        );
     }
 
     /// Puts the maintenance thread to sleep for `time`, or until the engine closes or needs a repair.
     pub(crate) fn sleep(&self, time: Duration) {
-        let is_idle = |state: &mut MaintenanceState| !state.must_interrupt();
-        drop(self.changed.wait_timeout_while(self.state(), time, is_idle));
+        let is_idle = |state: &mut MaintenanceState| !state.must_interrupt_compaction();
+        drop(
+            self.changed
+                .wait_timeout_while(self.lock_state(), time, is_idle),
+        );
     }
 }

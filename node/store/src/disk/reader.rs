@@ -9,20 +9,22 @@ use std::{
 
 use bytes::{Buf as _, Bytes};
 use quorate_core::{
-    effect::api::CompactionProgress,
+    effect::node_io::CompactionProgress,
     model::key::successor,
-    storage::{BucketId, Table, Unreadable, chunks, gap::Gap, scan::bucket_of},
+    storage::{BucketId, Table, Unreadable, lost_range::Gap, record_chunks, scan::bucket_of},
 };
 
 use super::{
-    adapter::{EngineAdapter, EngineView, Entries, Entry, ReadError},
-    bucket_merge::{BucketMerge, KnownBuckets, entry_bytes},
-    key_layout::{engine_key, engine_range, key_in_bucket, store_key, table_of},
+    cross_bucket_scan::{KnownBuckets, MergedScanPage, entry_bytes},
+    engine_adapter::{EngineAdapter, EngineView, Entries, Entry, ReadError},
+    key_layout::{
+        engine_key, engine_key_in_bucket, engine_key_to_store_key, engine_range, table_of,
+    },
     maintenance::MaintenanceQueue,
     statistics::Statistics,
 };
 use crate::{
-    engine::{self, ScanBounds, StorePage},
+    engine::{self, ScanBounds, StoreScanPage},
     options::EngineKind,
 };
 
@@ -30,7 +32,7 @@ use crate::{
 pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// One read, or one start of the store, waits for at most this many repairs.
-pub(super) const REPAIRS_MAX: usize = 16;
+pub(super) const REPAIRS_PER_READ_MAX: usize = 16;
 
 /// A handle for reads, also while the writer commits. Clones share everything.
 #[derive(Clone)]
@@ -60,7 +62,7 @@ impl DiskReader {
         }
     }
 
-    pub(super) const fn waiting_for_repair(mut self) -> Self {
+    pub(super) const fn with_repair_wait_enabled(mut self) -> Self {
         self.waits_for_repair = true;
         self
     }
@@ -69,7 +71,7 @@ impl DiskReader {
     pub fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Unreadable> {
         match self.get_entry(table, key)? {
             Some(head) if table == Table::Objects => {
-                chunks::reassemble(key, head, |table, key| self.get_entry(table, key))
+                record_chunks::reassemble(key, head, |table, key| self.get_entry(table, key))
             }
             value => Ok(value),
         }
@@ -81,33 +83,38 @@ impl DiskReader {
         let value = self.read_with_repair(full_key, |view| view.get(full_key))?;
         if value.is_none() && table == Table::Objects {
             let gaps = self.gaps.read().unwrap_or_else(PoisonError::into_inner);
-            gaps.iter().try_for_each(|gap| gap.check_absent(key))?;
+            gaps.iter()
+                .try_for_each(|gap| gap.check_key_not_lost(key))?;
         }
         Ok(value)
     }
 
     /// Reads a range of keys in order, like [`Engine::scan`](crate::Engine::scan).
-    pub fn scan(&self, table: Table, bounds: &ScanBounds) -> Result<StorePage, Unreadable> {
+    pub fn scan(&self, table: Table, bounds: &ScanBounds) -> Result<StoreScanPage, Unreadable> {
         if bounds.is_empty() || bounds.items_max == 0 {
-            return Ok(StorePage::default());
+            return Ok(StoreScanPage::default());
         }
         if table == Table::Objects && bounds.only_bucket.is_none() {
             return self.scan_buckets(bounds);
         }
         let Some(markers_max) = bounds.delete_markers_max else {
-            return self.scan_all(table, bounds);
+            return self.scan_without_tombstone_limit(table, bounds);
         };
         let range = engine_range(table, bounds);
         // Most pages fill after a few entries, so start with a close stopping key and widen in steps.
         let mut entries = bounds.items_max.saturating_add(1).saturating_mul(2);
         loop {
             entries = entries.min(markers_max);
-            let horizon =
-                self.adapter
-                    .view()
-                    .scan_horizon(&range, bounds.reverse, entries, markers_max);
-            let Some(last) = horizon.map(|key| Bytes::copy_from_slice(store_key(&key))) else {
-                return self.scan_all(table, bounds);
+            let horizon = self.adapter.read_view().scan_stop_key(
+                &range,
+                bounds.reverse,
+                entries,
+                markers_max,
+            );
+            let Some(last) =
+                horizon.map(|key| Bytes::copy_from_slice(engine_key_to_store_key(&key)))
+            else {
+                return self.scan_without_tombstone_limit(table, bounds);
             };
             let mut near = bounds.clone();
             if bounds.reverse {
@@ -115,23 +122,28 @@ impl DiskReader {
             } else {
                 near.end = successor(&last);
             }
-            let StorePage { mut items, more } = self.scan_all(table, &near)?;
+            let StoreScanPage { mut items, more } =
+                self.scan_without_tombstone_limit(table, &near)?;
             if more || items.len() >= bounds.items_max {
-                return Ok(StorePage { items, more: true });
+                return Ok(StoreScanPage { items, more: true });
             }
             if entries == markers_max {
                 if items.last().is_none_or(|(key, _)| *key != last) {
                     items.push((last, Bytes::new()));
                 }
-                return Ok(StorePage { items, more: true });
+                return Ok(StoreScanPage { items, more: true });
             }
             entries = entries.saturating_mul(8);
         }
     }
 
     /// Scans one page, with no limit on the number of deletion markers skipped.
-    fn scan_all(&self, table: Table, bounds: &ScanBounds) -> Result<StorePage, Unreadable> {
-        let commits = self.buckets().commits();
+    fn scan_without_tombstone_limit(
+        &self,
+        table: Table,
+        bounds: &ScanBounds,
+    ) -> Result<StoreScanPage, Unreadable> {
+        let commits = self.lock_known_buckets().commit_count();
         let page = self.read_range(table, bounds, |view, entries| {
             engine::read_page(bounds, entries, |entry| read_full_entry(view, table, entry))
         })?;
@@ -140,16 +152,17 @@ impl DiskReader {
             .only_bucket
             .filter(|_| is_whole && page.items.is_empty())
         {
-            self.buckets().remove_if_unchanged(bucket, commits);
+            self.lock_known_buckets()
+                .remove_bucket_if_still_empty(bucket, commits);
         }
         Ok(page)
     }
 
     /// Scans the records of all buckets.
-    fn scan_buckets(&self, bounds: &ScanBounds) -> Result<StorePage, Unreadable> {
+    fn scan_buckets(&self, bounds: &ScanBounds) -> Result<StoreScanPage, Unreadable> {
         let table = Table::Objects;
         loop {
-            let merge = self.merge_buckets(bounds)?;
+            let merge = self.merge_bucket_scans(bounds)?;
             let mut page =
                 self.read_with_repair(&engine_key(Table::Chunks, &bounds.start), |view| {
                     engine::read_page(bounds, merge.entries.iter().cloned().map(Ok), |entry| {
@@ -165,11 +178,11 @@ impl DiskReader {
     }
 
     /// Returns the first records of the range, without their chunks.
-    fn merge_buckets(&self, bounds: &ScanBounds) -> Result<BucketMerge, Unreadable> {
+    fn merge_bucket_scans(&self, bounds: &ScanBounds) -> Result<MergedScanPage, Unreadable> {
         let buckets = self.list_buckets()?;
-        let density = self.buckets().density;
-        let likely_end = density.and_then(|density| density.likely_end(bounds));
-        let mut merge = BucketMerge::new(bounds.clone());
+        let density = self.lock_known_buckets().density;
+        let likely_end = density.and_then(|density| density.estimate_page_end_key(bounds));
+        let mut merge = MergedScanPage::new(bounds.clone());
         for end in likely_end.into_iter().chain([bounds.end.clone()]) {
             let complete = merge.entries.len();
             merge.bounds.end = end.clone();
@@ -183,7 +196,7 @@ impl DiskReader {
                     engine::fill_page(bounds, entries, |entry| Ok(Some(entry)), entry_bytes)
                 });
                 match read {
-                    Ok((entries, more)) => merge.add(entries, more),
+                    Ok((entries, more)) => merge.add_bucket_records(entries, more),
                     Err(error) => {
                         // Only the records before this part of the range are complete.
                         merge.entries.truncate(complete);
@@ -192,10 +205,10 @@ impl DiskReader {
                     }
                 }
             }
-            merge.trim(None);
+            merge.sort_and_trim_to_page(None);
             if merge.more {
-                let density = merge.density();
-                self.buckets().density = density;
+                let density = merge.page_density();
+                self.lock_known_buckets().density = density;
                 break;
             }
             merge.bounds.start = end;
@@ -205,27 +218,27 @@ impl DiskReader {
 
     /// Returns the buckets that may have records. The first call finds them, with one seek for each.
     pub(super) fn list_buckets(&self) -> Result<Vec<BucketId>, Unreadable> {
-        if let Some(buckets) = self.buckets().list() {
+        if let Some(buckets) = self.lock_known_buckets().buckets_by_density() {
             return Ok(buckets);
         }
         let mut found = Vec::new();
         let mut next = Some(0);
         while let Some(id) = next {
-            let start = key_in_bucket(Table::Objects, BucketId(id), &[]);
+            let start = engine_key_in_bucket(Table::Objects, BucketId(id), &[]);
             let first = self.read_with_repair(&start, |view| {
                 let mut rest = view.range(start.clone()..vec![Table::Objects as u8 + 1], false);
                 rest.next().transpose()
             })?;
-            let bucket = first.map(|(key, _)| bucket_of(store_key(&key)));
+            let bucket = first.map(|(key, _)| bucket_of(engine_key_to_store_key(&key)));
             found.extend(bucket);
             next = bucket.and_then(|bucket| bucket.0.checked_add(1));
         }
-        let mut buckets = self.buckets();
-        buckets.add_discovered(found);
-        Ok(buckets.list().unwrap_or_default())
+        let mut buckets = self.lock_known_buckets();
+        buckets.add_discovered_buckets(found);
+        Ok(buckets.buckets_by_density().unwrap_or_default())
     }
 
-    pub(crate) fn buckets(&self) -> MutexGuard<'_, KnownBuckets> {
+    pub(crate) fn lock_known_buckets(&self) -> MutexGuard<'_, KnownBuckets> {
         self.buckets.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -248,7 +261,7 @@ impl DiskReader {
     }
 
     /// Returns the engine of this store.
-    pub const fn engine(&self) -> EngineKind {
+    pub const fn engine_kind(&self) -> EngineKind {
         self.engine
     }
 
@@ -259,8 +272,8 @@ impl DiskReader {
 
     /// Returns the reason if the store rejects all further commits. The node must then restart. A read or a
     /// compaction can cause this, so an idle node has to poll.
-    pub fn failure(&self) -> Option<String> {
-        self.queue().state().failure.clone()
+    pub fn fatal_error(&self) -> Option<String> {
+        self.maintenance_queue().lock_state().failure.clone()
     }
 
     /// Returns the disk space in use, like [`Engine::disk_bytes`](crate::Engine::disk_bytes).
@@ -270,27 +283,33 @@ impl DiskReader {
 
     /// Returns the ranges of tokens in which records may be missing, because corrupt blocks were
     /// dropped.
-    pub fn gaps(&self) -> Vec<Gap> {
+    pub fn lost_token_ranges(&self) -> Vec<Gap> {
         let gaps = self.gaps.read().unwrap_or_else(PoisonError::into_inner);
         gaps.clone()
     }
 
     /// Asks the maintenance thread for a compaction. `request_seq` numbers the request; a number that is not
     /// higher than all earlier ones has no effect.
-    pub fn compact(&self, request_seq: u64) {
-        self.queue().update(|state| {
+    pub fn request_compaction(&self, request_seq: u64) {
+        self.maintenance_queue().update_and_notify(|state| {
             state.requested_compaction = state.requested_compaction.max(request_seq);
         });
     }
 
     /// While `is_deferred`, the store pauses to reclaim space only on request, or on a nearly full disk.
-    pub fn defer_reclaiming(&self, is_deferred: bool) {
-        self.queue().state().reclaim_policy.only_on_request = is_deferred;
+    pub fn defer_space_reclaim(&self, is_deferred: bool) {
+        self.maintenance_queue()
+            .lock_state()
+            .reclaim_policy
+            .only_on_request = is_deferred;
     }
 
     /// Sets whether the store may reopen (pausing requests) to reclaim space. Ignored on a nearly full disk.
     pub fn set_reopen_allowed(&self, is_allowed: bool) {
-        self.queue().state().reclaim_policy.defers_reopen = !is_allowed;
+        self.maintenance_queue()
+            .lock_state()
+            .reclaim_policy
+            .defers_reopen = !is_allowed;
     }
 
     /// Returns the free bytes that the engine needs for its next compaction.
@@ -298,13 +317,13 @@ impl DiskReader {
         self.adapter.compaction_headroom()
     }
 
-    /// Returns the progress of the compactions requested with [`compact`](Self::compact).
-    pub fn compaction(&self) -> CompactionProgress {
-        self.queue().state().compaction.clone()
+    /// Returns the progress of the compactions requested with [`request_compaction`](Self::request_compaction).
+    pub fn compaction_progress(&self) -> CompactionProgress {
+        self.maintenance_queue().lock_state().compaction.clone()
     }
 
-    pub(crate) fn queue(&self) -> &MaintenanceQueue {
-        self.adapter.queue()
+    pub(crate) fn maintenance_queue(&self) -> &MaintenanceQueue {
+        self.adapter.maintenance_queue()
     }
 
     /// Runs a read that begins at `key`, and requests a repair if it fails.
@@ -316,16 +335,16 @@ impl DiskReader {
         key: &[u8],
         read: impl Fn(&dyn EngineView) -> Result<T, ReadError>,
     ) -> Result<T, Unreadable> {
-        let queue = self.queue();
+        let queue = self.maintenance_queue();
         let mut repairs_before = None;
-        let mut waits = 0..REPAIRS_MAX;
+        let mut waits = 0..REPAIRS_PER_READ_MAX;
         loop {
-            let error = match read(&*self.adapter.view()) {
+            let error = match read(&*self.adapter.read_view()) {
                 Ok(found) => return Ok(found),
                 Err(error) => error,
             };
             // The error may come from a file that has been replaced since the read began.
-            let repairs = queue.state().repairs;
+            let repairs = queue.lock_state().repairs;
             if repairs_before.replace(repairs) != Some(repairs) {
                 continue;
             }
@@ -342,7 +361,7 @@ impl DiskReader {
                     }
                     ReadError::Io(_) => {
                         thread::sleep(RETRY_PAUSE);
-                        self.failure().is_none()
+                        self.fatal_error().is_none()
                     }
                 };
             if !may_succeed {
@@ -359,11 +378,11 @@ fn read_full_entry(
     table: Table,
     (mut key, head): Entry,
 ) -> Result<Option<(Bytes, Bytes)>, ReadError> {
-    key.advance(key.len() - store_key(&key).len());
+    key.advance(key.len() - engine_key_to_store_key(&key).len());
     if table != Table::Objects {
         return Ok(Some((key, head)));
     }
     let get = |table, key: &[u8]| view.get(&engine_key(table, key));
-    let record = chunks::reassemble(&key, head, get)?;
+    let record = record_chunks::reassemble(&key, head, get)?;
     Ok(record.map(|record| (key, record)))
 }

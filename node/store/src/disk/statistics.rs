@@ -28,10 +28,10 @@ pub struct Statistics {
 
 /// Counts the write stalls of an engine's only writer.
 #[derive(Default)]
-pub(crate) struct WriteStalls(Mutex<Stopwatch>);
+pub(crate) struct WriteStalls(Mutex<WriteStallTimer>);
 
 #[derive(Default)]
-struct Stopwatch {
+struct WriteStallTimer {
     count: u64,
     total: Duration,
     since: Option<Instant>,
@@ -39,7 +39,7 @@ struct Stopwatch {
 
 impl WriteStalls {
     /// Runs `wait`, and counts it as one stall.
-    pub(crate) fn measure<T>(&self, wait: impl FnOnce() -> T) -> T {
+    pub(crate) fn time_write_stall<T>(&self, wait: impl FnOnce() -> T) -> T {
         let began = Instant::now();
         self.lock().since = Some(began);
         let outcome = wait();
@@ -62,7 +62,7 @@ impl WriteStalls {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Stopwatch> {
+    fn lock(&self) -> MutexGuard<'_, WriteStallTimer> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -1,6 +1,6 @@
 //! Commits batches: numbers them, enforces the disk reserve, and writes the commit marker.
 //!
-//! The writer keeps a copy of the node's metadata in memory and in a [file](meta_copy). No other replica has
+//! The writer keeps a copy of the node's metadata in memory and in a [file](metadata_backup). No other replica has
 //! that state, so the copy is the only way to repair it.
 
 use std::{
@@ -10,28 +10,28 @@ use std::{
 
 use bytes::Bytes;
 use quorate_core::storage::{
-    BucketId, MERKLE_SEAL_KEY, Table, Unreadable, Write,
-    gap::Gap,
-    quarantine::{QUARANTINE_END, QUARANTINE_PREFIX},
+    BucketId, MERKLE_VALID_MARKER_KEY, Table, Unreadable, Write,
+    lost_range::Gap,
+    stale_record_quarantine::{QUARANTINE_KEY_RANGE_END, QUARANTINE_PREFIX},
 };
 
 use super::{
-    adapter::CommitBatch,
-    key_layout::{SEQUENCE_KEY, engine_key},
+    engine_adapter::CommitBatch,
+    key_layout::{LAST_COMMIT_NUMBER_KEY, engine_key},
     maintenance::WriteError,
-    meta_copy,
+    metadata_backup,
     reader::DiskReader,
 };
 use crate::{
-    commit_marker::CommitMarker,
-    directory::{DataDirectory, free_bytes},
-    engine::{CommitError, Persist, ScanBounds},
+    data_directory::{DataDirectory, free_bytes},
+    engine::{CommitError, ScanBounds, SyncMode},
+    last_commit_marker::CommitMarker,
     options::DiskOptions,
 };
 
 /// On a full disk, a record may still grow by this many bytes, so that deletes work. A tombstone has a
 /// larger version vector, and may replace a tiny value. Deleting a strong key first adds a Paxos vote.
-const GROWTH_BYTES_MAX: usize = 256;
+const FULL_DISK_GROWTH_BYTES_MAX: usize = 256;
 
 /// If the free space is this multiple of the reserve, any compaction fits, so the headroom check is skipped.
 const AMPLE_SPACE_FACTOR: u64 = 32;
@@ -45,7 +45,7 @@ pub(crate) struct Writer {
     pub(crate) unsynced: bool,
     /// The `Meta` table, without quarantined records. Until the table has been read, this is the saved copy,
     /// or `None` if that is outdated.
-    pub(crate) meta: Option<meta_copy::MetaRows>,
+    pub(crate) meta: Option<metadata_backup::MetaRows>,
     /// The buckets in the saved copy, for a repair before the store can list them.
     saved_buckets: Option<Vec<BucketId>>,
     /// Whether a repair has dropped stored Merkle hashes since startup. The node uses its in-memory hashes
@@ -84,7 +84,7 @@ impl Writer {
     ) -> Self {
         let saved = marker
             .meta_hash
-            .and_then(|hash| meta_copy::read(&directory.meta_copy_path(), hash));
+            .and_then(|hash| metadata_backup::read(&directory.meta_copy_path(), hash));
         let (meta, saved_buckets) = saved.unzip();
         Self {
             reader,
@@ -102,38 +102,38 @@ impl Writer {
     }
 
     /// Applies all writes or none, whatever the free space.
-    pub(crate) fn commit(&mut self, writes: &[Write], persist: Persist) -> Result<(), WriteError> {
-        self.reader.queue().check_not_failed()?;
+    pub(crate) fn commit(&mut self, writes: &[Write], persist: SyncMode) -> Result<(), WriteError> {
+        self.reader.maintenance_queue().check_not_failed()?;
         self.apply(writes, persist)?;
-        self.unsynced = persist == Persist::Later;
+        self.unsynced = persist == SyncMode::Later;
         match persist {
-            Persist::Now => self.write_marker(),
-            Persist::Later => Ok(()),
+            SyncMode::Now => self.write_commit_marker(),
+            SyncMode::Later => Ok(()),
         }
     }
 
     /// Makes every earlier commit durable.
     pub(crate) fn flush(&mut self) -> Result<(), WriteError> {
-        self.reader.queue().check_not_failed()?;
+        self.reader.maintenance_queue().check_not_failed()?;
         if self.unsynced {
             self.reader.adapter.sync()?;
             self.unsynced = false;
-            self.write_marker()?;
+            self.write_commit_marker()?;
         }
         self.marker.sync().map_err(|error| {
             self.reader
-                .queue()
-                .fail("sync of the commit marker", &error)
+                .maintenance_queue()
+                .mark_store_failed("sync of the commit marker", &error)
         })
     }
 
     /// Saves the backup copy of the `Meta` table, after the table was read or repaired.
-    pub(crate) fn save_meta(&mut self) -> Result<(), WriteError> {
+    pub(crate) fn save_metadata_backup(&mut self) -> Result<(), WriteError> {
         self.marker.meta_hash = None;
         if !self.unsynced {
             // Write twice, so that neither of the commit marker's two slots keeps the old hash.
-            self.write_marker()?;
-            self.write_marker()?;
+            self.write_commit_marker()?;
+            self.write_commit_marker()?;
         }
         Ok(())
     }
@@ -141,31 +141,31 @@ impl Writer {
     /// Returns the buckets that may have records in an SSTable, if they are known.
     pub(super) fn known_buckets(&self) -> Option<Vec<BucketId>> {
         self.reader
-            .buckets()
-            .list()
+            .lock_known_buckets()
+            .buckets_by_density()
             .or_else(|| self.saved_buckets.clone())
     }
 
     /// Commits the writes that record a loss. The saved copy of the node's metadata stays valid, because a
-    /// crash would leave the corrupt file in place. Call [`save_meta`](Self::save_meta) after the repair.
-    pub(crate) fn commit_loss(&mut self, writes: &[Write]) -> Result<(), WriteError> {
-        self.reader.queue().check_not_failed()?;
+    /// crash would leave the corrupt file in place. Call [`save_metadata_backup`](Self::save_metadata_backup) after the repair.
+    pub(crate) fn record_data_loss(&mut self, writes: &[Write]) -> Result<(), WriteError> {
+        self.reader.maintenance_queue().check_not_failed()?;
         let saved = self.marker.meta_hash;
-        self.apply(writes, Persist::Now)?;
+        self.apply(writes, SyncMode::Now)?;
         self.on_loss_recorded(writes);
         (self.unsynced, self.marker.meta_hash) = (false, saved);
-        self.write_marker()
+        self.write_commit_marker()
     }
 
     /// Updates the writer's in-memory state for the writes with which a repair has recorded a loss.
     pub(crate) fn on_loss_recorded(&mut self, writes: &[Write]) {
-        self.has_lost_hashes |= writes.iter().any(is_merkle_seal);
+        self.has_lost_hashes |= writes.iter().any(is_merkle_validity_marker);
         self.update_meta_copy(writes);
     }
 
     /// Fails with `CommitError::Full` if the disk has too little free space for these writes.
     pub(crate) fn check_space(&self, writes: &[Write]) -> Result<(), WriteError> {
-        self.reader.queue().check_not_failed()?;
+        self.reader.maintenance_queue().check_not_failed()?;
         let puts = writes.iter().filter_map(|write| match write {
             Write::Put { table, key, value } if table.holds_records() => Some((*table, key, value)),
             Write::Put { .. } | Write::Delete { .. } => None,
@@ -181,7 +181,7 @@ impl Writer {
             )))
         })?;
         let size_of = |table: Table, key: &Bytes| {
-            let value = self.reader.adapter.view().get(&engine_key(table, key));
+            let value = self.reader.adapter.read_view().get(&engine_key(table, key));
             Some(value.ok()??.len())
         };
         // Bytes move between a record's head and its chunks, so only their sum counts.
@@ -189,12 +189,12 @@ impl Writer {
             let mut added = 0;
             let mut freed = 0;
             for (table, key, value) in puts {
-                freed += size_of(table, key)? + GROWTH_BYTES_MAX;
+                freed += size_of(table, key)? + FULL_DISK_GROWTH_BYTES_MAX;
                 added += value.len();
             }
             for write in writes.iter().filter(|write| write.table() == Table::Chunks) {
                 freed += size_of(Table::Chunks, write.key()).unwrap_or(0);
-                added += write.bytes() - write.key().len();
+                added += write.size_bytes() - write.key().len();
             }
             Some(added <= freed)
         };
@@ -210,7 +210,10 @@ impl Writer {
     /// Reads the `Meta` table, except quarantined records, and the list of buckets.
     pub(crate) fn read_meta(&mut self) -> Result<(), Unreadable> {
         let mut meta = BTreeMap::new();
-        for (start, end) in [(&b""[..], QUARANTINE_PREFIX), (QUARANTINE_END, b"")] {
+        for (start, end) in [
+            (&b""[..], QUARANTINE_PREFIX),
+            (QUARANTINE_KEY_RANGE_END, b""),
+        ] {
             let mut bounds = ScanBounds {
                 start: Bytes::from_static(start),
                 end: Bytes::from_static(end),
@@ -228,17 +231,17 @@ impl Writer {
         }
         self.meta = Some(meta);
         self.has_lost_hashes = false;
-        self.publish_gaps();
+        self.publish_lost_ranges();
         self.reader.list_buckets().map(drop)
     }
 
-    fn apply(&mut self, writes: &[Write], persist: Persist) -> Result<(), WriteError> {
+    fn apply(&mut self, writes: &[Write], persist: SyncMode) -> Result<(), WriteError> {
         let sequence = self.sequence + 1;
         let number = sequence.to_le_bytes();
         let mut changes = Vec::with_capacity(writes.len() + 1);
         changes.extend(writes.iter().rev().map(|write| match write {
-            _ if self.has_lost_hashes && is_merkle_seal(write) => {
-                (engine_key(Table::Trees, MERKLE_SEAL_KEY), None)
+            _ if self.has_lost_hashes && is_merkle_validity_marker(write) => {
+                (engine_key(Table::Trees, MERKLE_VALID_MARKER_KEY), None)
             }
             Write::Put { table, key, value } => (engine_key(*table, key), Some(&value[..])),
             Write::Delete { table, key } => (engine_key(*table, key), None),
@@ -246,8 +249,12 @@ impl Writer {
         // Sorted writes are faster to insert. The sort is stable, so the last write of each key remains.
         changes.sort_by(|(a, _), (b, _)| a.cmp(b));
         changes.dedup_by(|(a, _), (b, _)| a == b);
-        changes.push((SEQUENCE_KEY.to_vec(), Some(&number)));
-        if self.reader.buckets().begin_commit(writes) {
+        changes.push((LAST_COMMIT_NUMBER_KEY.to_vec(), Some(&number)));
+        if self
+            .reader
+            .lock_known_buckets()
+            .add_buckets_of_commit(writes)
+        {
             self.marker.meta_hash = None;
         }
         self.reader
@@ -262,12 +269,12 @@ impl Writer {
     fn update_meta_copy(&mut self, writes: &[Write]) {
         let mut has_gap = false;
         for write in writes.iter().filter(|write| write.table() != Table::Trees) {
-            self.written_bytes += write.bytes() as u64;
+            self.written_bytes += write.size_bytes() as u64;
             if write.table() == Table::Meta
                 && !write.key().starts_with(QUARANTINE_PREFIX)
                 && let Some(meta) = &mut self.meta
             {
-                has_gap |= Gap::parse(write.key()).is_some();
+                has_gap |= Gap::parse_marker_key(write.key()).is_some();
                 let before = match write {
                     Write::Put { key, value, .. } => {
                         meta.insert(key.clone(), Bytes::copy_from_slice(value))
@@ -280,13 +287,13 @@ impl Writer {
             }
         }
         if has_gap {
-            self.publish_gaps();
+            self.publish_lost_ranges();
         }
     }
 
-    fn publish_gaps(&mut self) {
+    fn publish_lost_ranges(&mut self) {
         let keys = self.meta.iter().flat_map(BTreeMap::keys);
-        let gaps: Vec<Gap> = keys.filter_map(|key| Gap::parse(key)).collect();
+        let gaps: Vec<Gap> = keys.filter_map(|key| Gap::parse_marker_key(key)).collect();
         self.earlier_gaps.extend(&gaps);
         *self
             .reader
@@ -295,21 +302,23 @@ impl Writer {
             .unwrap_or_else(PoisonError::into_inner) = gaps;
     }
 
-    fn write_marker(&mut self) -> Result<(), WriteError> {
+    fn write_commit_marker(&mut self) -> Result<(), WriteError> {
         // A marker ahead of the disk would report a false loss after a power cut, and cause a quarantine.
         assert!(!self.unsynced, "the marker names only a durable commit");
         if self.marker.meta_hash.is_none()
             && let Some((rows, buckets)) = self.meta.as_ref().zip(self.known_buckets())
         {
             self.marker.meta_hash =
-                meta_copy::save(&self.directory.meta_copy_path(), rows, &buckets);
+                metadata_backup::save(&self.directory.meta_copy_path(), rows, &buckets);
         }
-        self.marker
-            .write(self.sequence)
-            .map_err(|error| self.reader.queue().fail("mark", &error))
+        self.marker.write(self.sequence).map_err(|error| {
+            self.reader
+                .maintenance_queue()
+                .mark_store_failed("mark", &error)
+        })
     }
 }
 
-fn is_merkle_seal(write: &Write) -> bool {
-    write.table() == Table::Trees && write.key() == MERKLE_SEAL_KEY
+fn is_merkle_validity_marker(write: &Write) -> bool {
+    write.table() == Table::Trees && write.key() == MERKLE_VALID_MARKER_KEY
 }

@@ -17,19 +17,19 @@ use fjall::{AbstractTree as _, Database, Keyspace, PersistMode};
 
 use super::{
     database::{self, is_corruption},
-    deletion_markers, reindex,
+    rebuild_sstable_index, tombstone_scan_limit,
 };
 use crate::{
-    directory::free_bytes,
+    data_directory::free_bytes,
     disk::{
-        adapter::{CommitBatch, EngineAdapter, EngineView, Entries, ReadError},
-        key_layout::SEQUENCE_KEY,
+        deleted_wal_detector::DeletedWalDetector,
+        engine_adapter::{CommitBatch, EngineAdapter, EngineView, Entries, ReadError},
+        key_layout::LAST_COMMIT_NUMBER_KEY,
         maintenance::{MaintenanceQueue, WriteError},
         statistics::{Statistics, WriteStalls},
-        wal_watch::WalWatch,
         writer::Writer,
     },
-    engine::{self, CommitError, Persist},
+    engine::{self, CommitError, SyncMode},
     options::{DiskOptions, MIB},
 };
 
@@ -42,8 +42,8 @@ const L0_SLOWDOWN_RUNS: usize = 16;
 /// only a flush starts its compactions.
 const L0_STOP_RUNS: usize = 27;
 /// The delay for each byte, times the square of the runs above `L0_SLOWDOWN_RUNS`.
-const DELAY_NANOS: usize = 2;
-const DELAY_MAX: Duration = Duration::from_millis(250);
+const THROTTLE_NANOS_PER_BYTE: usize = 2;
+const THROTTLE_DELAY_MAX: Duration = Duration::from_millis(250);
 
 /// A fjall database, which the maintenance thread may close and reopen.
 pub(super) struct FjallAdapter {
@@ -57,7 +57,7 @@ pub(super) struct FjallAdapter {
     /// True if commits were already missing from the journals at startup. That loss has been reported.
     pub(super) had_missing_commits: bool,
     path: PathBuf,
-    wal: Mutex<WalWatch>,
+    wal: Mutex<DeletedWalDetector>,
     pub(super) options: DiskOptions,
     pub(super) queue: MaintenanceQueue,
     stalls: WriteStalls,
@@ -84,7 +84,7 @@ impl FjallAdapter {
             reads: Mutex::default(),
             last_commit: AtomicU64::default(),
             had_missing_commits: false,
-            wal: WalWatch::new(path.clone(), "jnl").into(),
+            wal: DeletedWalDetector::new(path.clone(), "jnl").into(),
             path,
             options,
             queue: MaintenanceQueue::default(),
@@ -92,20 +92,20 @@ impl FjallAdapter {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Option<(Database, Keyspace)>> {
+    fn lock_write_handles(&self) -> MutexGuard<'_, Option<(Database, Keyspace)>> {
         self.write_handles
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Only the writer and the maintenance thread may call this: a handle keeps the database from reopening.
-    pub(super) fn handles(&self) -> Result<(Database, Keyspace), WriteError> {
+    pub(super) fn database_and_keyspace(&self) -> Result<(Database, Keyspace), WriteError> {
         let closed = || WriteError::Error(CommitError::Failed("the store is closed".to_owned()));
-        self.lock().clone().ok_or_else(closed)
+        self.lock_write_handles().clone().ok_or_else(closed)
     }
 
     fn begin_read(&self) -> ReadGuard<'_> {
-        let batch = self.reads().current.clone();
+        let batch = self.lock_open_reads().current.clone();
         ReadGuard {
             keyspace: self
                 .read_handle
@@ -121,7 +121,7 @@ impl FjallAdapter {
 
     /// Returns a predicate that becomes true once all reads now in progress have ended. Blocks no reads.
     pub(super) fn read_barrier(&self) -> impl Fn() -> bool + use<> {
-        let mut reads = self.reads();
+        let mut reads = self.lock_open_reads();
         let batch = Arc::downgrade(&mem::take(&mut reads.current));
         reads.earlier.push(batch);
         reads.earlier.retain(|batch| batch.strong_count() > 0);
@@ -129,13 +129,13 @@ impl FjallAdapter {
         move || present.iter().all(|batch| batch.strong_count() == 0)
     }
 
-    fn reads(&self) -> MutexGuard<'_, OpenReads> {
+    fn lock_open_reads(&self) -> MutexGuard<'_, OpenReads> {
         self.reads.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// True if a compaction or a flush has failed.
     pub(super) fn is_poisoned(&self) -> bool {
-        self.handles()
+        self.database_and_keyspace()
             .is_ok_and(|(db, _)| db.persist(PersistMode::Buffer).is_err())
     }
 
@@ -151,11 +151,13 @@ impl FjallAdapter {
     /// Returns whether the disk has space to journal this many bytes, and to flush the memtables. fjall
     /// cannot recover from a failed write to its journal.
     pub(super) fn has_disk_space(&self, bytes: usize) -> bool {
-        let buffered = self.handles().map_or(0, |(db, _)| db.write_buffer_size());
+        let buffered = self
+            .database_and_keyspace()
+            .map_or(0, |(db, _)| db.write_buffer_size());
         !free_bytes(&self.path).is_ok_and(|free| free < 2 * bytes as u64 + buffered + MIB)
     }
 
-    pub(super) fn wal(&self) -> MutexGuard<'_, WalWatch> {
+    pub(super) fn lock_wal_detector(&self) -> MutexGuard<'_, DeletedWalDetector> {
         self.wal.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -170,9 +172,9 @@ impl FjallAdapter {
     ) -> Result<(), WriteError> {
         self.queue.check_not_failed()?;
         // A closed store stays closed.
-        self.handles()?;
+        self.database_and_keyspace()?;
         self.try_reopen(writer, workers, change)
-            .map_err(|error| self.queue.fail("reopening", &error))
+            .map_err(|error| self.queue.mark_store_failed("reopening", &error))
     }
 
     fn try_reopen(
@@ -200,19 +202,23 @@ impl FjallAdapter {
             .unwrap_or_else(PoisonError::into_inner);
         *read_handle = None;
         change()?;
-        let opened = reindex::open(&writer.directory, self.options, workers);
+        let opened = rebuild_sstable_index::open_rebuilding_indexes(
+            &writer.directory,
+            self.options,
+            workers,
+        );
         let opened = opened.ok_or_else(|| io::Error::other("the engine panicked"))?;
         let (db, keyspace) = opened.map_err(io::Error::other)?;
         let number = last_commit.to_le_bytes();
         if last_commit > 0
             && keyspace
-                .get(SEQUENCE_KEY)
+                .get(LAST_COMMIT_NUMBER_KEY)
                 .is_ok_and(|found| found.as_deref() != Some(&number))
         {
             return Err(io::Error::other("a journal is missing"));
         }
         *read_handle = Some(keyspace.clone());
-        *self.lock() = Some((db, keyspace));
+        *self.lock_write_handles() = Some((db, keyspace));
         Ok(())
     }
 
@@ -225,7 +231,7 @@ impl FjallAdapter {
                 Err(error) if is_corruption(&error) => {
                     return Err(self.queue.request_repair(&[], &error));
                 }
-                Err(error) => return Err(self.queue.fail("a compaction", &error)),
+                Err(error) => return Err(self.queue.mark_store_failed("a compaction", &error)),
             }
         }
         Ok(())
@@ -243,17 +249,17 @@ impl FjallAdapter {
         if matches!(error, fjall::Error::Poisoned) {
             return self.queue.request_repair(&[], &WriteError::NeedsRepair);
         }
-        self.queue.fail(operation, error)
+        self.queue.mark_store_failed(operation, error)
     }
 }
 
 impl EngineAdapter for FjallAdapter {
-    fn view(&self) -> Box<dyn EngineView + '_> {
+    fn read_view(&self) -> Box<dyn EngineView + '_> {
         Box::new(self.begin_read())
     }
 
     fn throttle(&self, bytes: usize) -> Result<(), WriteError> {
-        let (db, keyspace) = self.handles()?;
+        let (db, keyspace) = self.database_and_keyspace()?;
         if !self.has_disk_space(bytes) {
             return Err(WriteError::Error(CommitError::Full));
         }
@@ -263,9 +269,9 @@ impl EngineAdapter for FjallAdapter {
             .l0_run_count()
             .saturating_sub(L0_SLOWDOWN_RUNS);
         if excess > 0 {
-            let nanos = bytes.saturating_mul(excess * excess * DELAY_NANOS);
-            self.stalls.measure(|| {
-                thread::sleep(Duration::from_nanos(nanos as u64).min(DELAY_MAX));
+            let nanos = bytes.saturating_mul(excess * excess * THROTTLE_NANOS_PER_BYTE);
+            self.stalls.time_write_stall(|| {
+                thread::sleep(Duration::from_nanos(nanos as u64).min(THROTTLE_DELAY_MAX));
                 self.drain_level_0(&db, &keyspace)
             })?;
         }
@@ -274,17 +280,18 @@ impl EngineAdapter for FjallAdapter {
         }
         // Wait for the previous memtable, so that memtables do not pile up in memory.
         if keyspace.sealed_memtable_count() > 0 {
-            self.stalls.measure(|| self.await_flush(&keyspace))?;
+            self.stalls
+                .time_write_stall(|| self.await_flush(&keyspace))?;
         }
         let replaced = keyspace.rotate_memtable().map(drop);
         replaced.map_err(|error| self.on_write_error("replacing a memtable", &error))
     }
 
-    fn write(&self, batch: &CommitBatch<'_>, persist: Persist) -> Result<(), WriteError> {
-        let (db, keyspace) = self.handles()?;
+    fn write(&self, batch: &CommitBatch<'_>, persist: SyncMode) -> Result<(), WriteError> {
+        let (db, keyspace) = self.database_and_keyspace()?;
         let mode = match persist {
-            Persist::Now => PersistMode::SyncData,
-            Persist::Later => PersistMode::Buffer,
+            SyncMode::Now => PersistMode::SyncData,
+            SyncMode::Later => PersistMode::Buffer,
         };
         let mut native =
             fjall::OwnedWriteBatch::with_capacity(db, batch.changes.len()).durability(Some(mode));
@@ -302,7 +309,10 @@ impl EngineAdapter for FjallAdapter {
     }
 
     fn sync(&self) -> Result<(), WriteError> {
-        let synced = self.handles()?.0.persist(PersistMode::SyncData);
+        let synced = self
+            .database_and_keyspace()?
+            .0
+            .persist(PersistMode::SyncData);
         synced.map_err(|error| self.on_write_error("sync", &error))
     }
 
@@ -314,7 +324,7 @@ impl EngineAdapter for FjallAdapter {
 
     fn statistics(&self) -> Statistics {
         let mut statistics = self.stalls.statistics();
-        if let Some((db, keyspace)) = &*self.lock() {
+        if let Some((db, keyspace)) = &*self.lock_write_handles() {
             let tree = &keyspace.tree;
             statistics.tables_by_level = (0..)
                 .map_while(|level| tree.level_table_count(level))
@@ -324,26 +334,26 @@ impl EngineAdapter for FjallAdapter {
         statistics
     }
 
-    fn queue(&self) -> &MaintenanceQueue {
+    fn maintenance_queue(&self) -> &MaintenanceQueue {
         &self.queue
     }
 
     fn close(&self) {
-        let mut wal = self.wal();
+        let mut wal = self.lock_wal_detector();
         let is_wal_deleted = wal.is_deleted();
-        if is_wal_deleted && let Ok((_, keyspace)) = self.handles() {
+        if is_wal_deleted && let Ok((_, keyspace)) = self.database_and_keyspace() {
             // Older journals may be gone too, and only the newest one can be restored.
             if let Err(error) = keyspace.tree.flush_active_memtable(0) {
                 self.queue
-                    .fail("saving the deleted write-ahead log", &error);
+                    .mark_store_failed("saving the deleted write-ahead log", &error);
             }
         }
         // Release the lock before the wait for compactions.
-        let handles = self.lock().take();
+        let handles = self.lock_write_handles().take();
         drop(handles);
-        if is_wal_deleted && let Err(error) = wal.restore() {
+        if is_wal_deleted && let Err(error) = wal.restore_deleted_wal() {
             self.queue
-                .fail("saving the deleted write-ahead log", &error);
+                .mark_store_failed("saving the deleted write-ahead log", &error);
         }
     }
 }
@@ -374,14 +384,14 @@ impl EngineView for ReadGuard<'_> {
         }
     }
 
-    fn scan_horizon(
+    fn scan_stop_key(
         &self,
         range: &Range<Vec<u8>>,
         reverse: bool,
         entries: usize,
         markers_max: usize,
     ) -> Option<Bytes> {
-        let key = deletion_markers::scan_horizon(
+        let key = tombstone_scan_limit::scan_stop_key(
             self.keyspace.as_ref()?,
             range,
             reverse,

@@ -19,14 +19,14 @@ use std::{
 
 use bytes::Bytes;
 use fjall::Keyspace;
-use quorate_core::storage::{DATA_LOSS_KEY, Table, Write};
+use quorate_core::storage::{DATA_LOSS_MARKER_KEY, Table, Write};
 use rand::Rng;
 use rand_pcg::Pcg64Mcg;
 use tempfile::TempDir;
 
-use super::{journal_audit::AuditKeys, *};
+use super::{journal_audit::KeysToFindInBatches, *};
 use crate::{
-    CommitError, DiskEngine, Engine as _, OpenReport, Persist, disk::key_layout::engine_key,
+    CommitError, DiskEngine, Engine as _, OpenReport, SyncMode, disk::key_layout::engine_key,
 };
 
 type AckedVersions = BTreeMap<u32, u32>;
@@ -60,7 +60,7 @@ fn commit_batch(engine: &mut DiskEngine, acknowledged: &mut AckedVersions, versi
             value: checksummed_value(*key, version),
         })
         .collect();
-    engine.commit(&writes, Persist::Now).unwrap();
+    engine.commit(&writes, SyncMode::Now).unwrap();
     acknowledged.extend(keys.into_iter().map(|key| (key, version)));
 }
 
@@ -70,7 +70,10 @@ fn populated_engine(tables: bool) -> (TempDir, DiskEngine, AckedVersions) {
     let (mut engine, opened) = DiskEngine::open(dir.path(), options()).unwrap();
     assert_eq!(opened, OpenReport::default());
     // Stop the maintenance thread, which would delete outdated files while a test copies them.
-    engine.reader.queue().update(|state| state.stop = true);
+    engine
+        .reader
+        .maintenance_queue()
+        .update_and_notify(|state| state.stop = true);
     let mut acknowledged = AckedVersions::new();
     for version in 1..=60 {
         commit_batch(&mut engine, &mut acknowledged, version);
@@ -369,9 +372,9 @@ fn torn_unacknowledged_batch_reports_no_loss() {
 #[test]
 fn journal_audit_parses_real_engine_output() {
     let (dir, engine, _) = populated_engine(true);
-    let skip = engine_key(Table::Meta, DATA_LOSS_KEY);
-    let keys = AuditKeys {
-        sequence: &SEQUENCE_KEY,
+    let skip = engine_key(Table::Meta, DATA_LOSS_MARKER_KEY);
+    let keys = KeysToFindInBatches {
+        sequence: &LAST_COMMIT_NUMBER_KEY,
         data_loss: &skip,
     };
     let audit = journal_audit::audit(&dir.path().join("engine"), keys).unwrap();
@@ -395,14 +398,14 @@ fn lost_writes_are_reported_until_cleared() {
     assert!(reopen_and_check(dir.path(), &acknowledged, "half a journal").lost_writes);
     let (mut engine, opened) = DiskEngine::open(dir.path(), options()).unwrap();
     assert!(opened.lost_writes.is_some());
-    let key = Bytes::from_static(DATA_LOSS_KEY);
+    let key = Bytes::from_static(DATA_LOSS_MARKER_KEY);
     engine
         .commit(
             &[Write::Delete {
                 table: Table::Meta,
                 key,
             }],
-            Persist::Now,
+            SyncMode::Now,
         )
         .unwrap();
     drop(engine);
@@ -444,11 +447,11 @@ fn full_disk_rejects_records_but_accepts_metadata_and_deletes() {
         key: key.clone(),
     };
     assert_eq!(
-        engine.commit(&[put(Table::Objects)], Persist::Now),
+        engine.commit(&[put(Table::Objects)], SyncMode::Now),
         Err(CommitError::Full)
     );
     engine
-        .commit(&[put(Table::Meta), delete], Persist::Now)
+        .commit(&[put(Table::Meta), delete], SyncMode::Now)
         .unwrap();
     assert_eq!(engine.get(Table::Objects, &key), Ok(None));
 }
@@ -466,8 +469,8 @@ fn audit_detects_commits_missing_between_journals() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("9.jnl"), sealed).unwrap();
         fs::write(dir.path().join("10.jnl"), newest).unwrap();
-        let keys = AuditKeys {
-            sequence: &SEQUENCE_KEY,
+        let keys = KeysToFindInBatches {
+            sequence: &LAST_COMMIT_NUMBER_KEY,
             data_loss: b"",
         };
         journal_audit::audit(dir.path(), keys)

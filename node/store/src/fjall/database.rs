@@ -12,11 +12,11 @@ use fjall::{
     compaction::Leveled,
     config::{CompressionPolicy, PartitioningPolicy},
 };
-use quorate_core::storage::{DATA_LOSS_KEY, Table};
+use quorate_core::storage::{DATA_LOSS_MARKER_KEY, Table};
 
-use super::journal_audit::{self, AuditKeys, JournalAudit};
+use super::journal_audit::{self, JournalAudit, KeysToFindInBatches};
 use crate::{
-    disk::key_layout::{SEQUENCE_KEY, engine_key},
+    disk::key_layout::{LAST_COMMIT_NUMBER_KEY, engine_key},
     options::{DiskOptions, MIB},
 };
 
@@ -79,10 +79,10 @@ pub(super) fn compact_once(db: &Database, keyspace: &Keyspace) -> lsm_tree::Resu
 
 /// Checks fjall's journals for lost commits and a torn end. Changes nothing.
 pub(super) fn audit_journals(engine: &Path) -> io::Result<JournalAudit> {
-    let skip = engine_key(Table::Meta, DATA_LOSS_KEY);
-    let keys = AuditKeys {
-        sequence: &SEQUENCE_KEY,
-        data_loss: &skip,
+    let data_loss_key = engine_key(Table::Meta, DATA_LOSS_MARKER_KEY);
+    let keys = KeysToFindInBatches {
+        sequence: &LAST_COMMIT_NUMBER_KEY,
+        data_loss: &data_loss_key,
     };
     journal_audit::audit(engine, keys)
 }

@@ -26,7 +26,7 @@ use std::{
 
 use xxhash_rust::xxh3::Xxh3;
 
-use crate::disk::wal_watch::numbered_files;
+use crate::disk::deleted_wal_detector::numbered_files;
 
 const TRAILER: [u8; 4] = *b"FJL\x03";
 const TAG_START: u8 = 1;
@@ -38,7 +38,7 @@ const ITEM_HEADER_BYTES: usize = 1 + 1 + 1 + 8 + 2 + 4 + 4;
 
 /// The keys that the check of the journals looks for in each batch.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct AuditKeys<'a> {
+pub(super) struct KeysToFindInBatches<'a> {
     /// The key whose value is the number of the commit.
     pub(super) sequence: &'a [u8],
     /// A batch that writes this key may skip commit numbers: it records a loss that is already known.
@@ -71,11 +71,11 @@ pub(super) struct TornTail {
 }
 
 /// Reads every journal in `engine`.
-pub(super) fn audit(engine: &Path, keys: AuditKeys<'_>) -> io::Result<JournalAudit> {
+pub(super) fn audit(engine: &Path, keys: KeysToFindInBatches<'_>) -> io::Result<JournalAudit> {
     let mut audit = JournalAudit::default();
-    let journals = journals(engine)?;
+    let journals = list_journal_files(engine)?;
     for (index, path) in journals.iter().enumerate() {
-        let summary = JournalReader::new(path, keys)?.run(audit.last_commit)?;
+        let summary = JournalReader::new(path, keys)?.scan_journal(audit.last_commit)?;
         audit.last_commit = summary.last_commit;
         audit.missing_commits = audit.missing_commits.or(summary.missing_commits);
         let Some(reason) = summary.error else {
@@ -87,7 +87,7 @@ pub(super) fn audit(engine: &Path, keys: AuditKeys<'_>) -> io::Result<JournalAud
                 .missing_commits
                 .get_or_insert_with(|| format!("sealed journal, byte {at}: {reason}"));
         } else {
-            let has_later_batch = has_trailer_after(path, summary.intact_bytes)?;
+            let has_later_batch = has_batch_end_after(path, summary.intact_bytes)?;
             let intact_bytes = summary.intact_bytes;
             audit.torn_tail = Some(TornTail {
                 path: path.clone(),
@@ -102,7 +102,7 @@ pub(super) fn audit(engine: &Path, keys: AuditKeys<'_>) -> io::Result<JournalAud
 
 impl TornTail {
     /// Copies the torn end to the new file `copy`.
-    pub(super) fn save(&self, copy: &Path) -> io::Result<()> {
+    pub(super) fn save_torn_tail(&self, copy: &Path) -> io::Result<()> {
         let mut journal = File::open(&self.path)?;
         journal.seek(SeekFrom::Start(self.intact_bytes))?;
         let mut saved = OpenOptions::new().write(true).create_new(true).open(copy)?;
@@ -119,7 +119,7 @@ impl TornTail {
 }
 
 /// The journals, oldest first.
-fn journals(engine: &Path) -> io::Result<Vec<PathBuf>> {
+fn list_journal_files(engine: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(numbered_files(engine, "jnl")?
         .into_iter()
         .map(|(_, path)| path)
@@ -129,7 +129,7 @@ fn journals(engine: &Path) -> io::Result<Vec<PathBuf>> {
 /// One pass over one journal.
 struct JournalReader<'a> {
     reader: BufReader<File>,
-    keys: AuditKeys<'a>,
+    keys: KeysToFindInBatches<'a>,
     offset: u64,
     len: u64,
     item: Vec<u8>,
@@ -150,7 +150,7 @@ struct JournalBatch {
 }
 
 impl<'a> JournalReader<'a> {
-    fn new(path: &Path, keys: AuditKeys<'a>) -> io::Result<Self> {
+    fn new(path: &Path, keys: KeysToFindInBatches<'a>) -> io::Result<Self> {
         let file = File::open(path)?;
         let len = file.metadata()?.len();
         let reader = BufReader::with_capacity(256 * 1024, file);
@@ -163,7 +163,7 @@ impl<'a> JournalReader<'a> {
         })
     }
 
-    fn run(mut self, last: Option<u64>) -> io::Result<JournalSummary> {
+    fn scan_journal(mut self, last: Option<u64>) -> io::Result<JournalSummary> {
         let mut summary = JournalSummary {
             last_commit: last,
             ..JournalSummary::default()
@@ -290,7 +290,7 @@ impl<'a> JournalReader<'a> {
 }
 
 /// Whether any batch ends after the position `from`.
-fn has_trailer_after(path: &Path, from: u64) -> io::Result<bool> {
+fn has_batch_end_after(path: &Path, from: u64) -> io::Result<bool> {
     let mut reader = BufReader::with_capacity(256 * 1024, File::open(path)?);
     reader.seek(SeekFrom::Start(from))?;
     let mut window = [0; TRAILER.len()];

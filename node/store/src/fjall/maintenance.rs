@@ -13,7 +13,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use quorate_core::effect::api::CompactionProgress;
+use quorate_core::effect::node_io::CompactionProgress;
 
 use super::{
     adapter::FjallAdapter,
@@ -23,8 +23,10 @@ use super::{
 };
 use crate::{
     disk::{
-        adapter::EngineAdapter as _,
-        maintenance::{MaintenanceQueue, ReclaimThreshold, RepairError, RepairRequest, TICK},
+        engine_adapter::EngineAdapter as _,
+        maintenance::{
+            MaintenanceQueue, POLL_INTERVAL, ReclaimThreshold, RepairError, RepairRequest,
+        },
         writer::SharedWriter,
     },
     options::MIB,
@@ -33,16 +35,16 @@ use crate::{
 /// The size to which fjall extends a new journal.
 const JOURNAL_FILE_BYTES: usize = 64 << 20;
 /// The minimum pause between two measurements of reclaimable disk space. On a nearly full disk,
-/// `LOW_DISK_SAMPLE_PAUSE` applies instead.
-const SAMPLE_PAUSE: Duration = Duration::from_secs(10);
-const LOW_DISK_SAMPLE_PAUSE: Duration = Duration::from_secs(2);
+/// `LOW_DISK_GARBAGE_SAMPLE_PAUSE` applies instead.
+const GARBAGE_SAMPLE_PAUSE: Duration = Duration::from_secs(10);
+const LOW_DISK_GARBAGE_SAMPLE_PAUSE: Duration = Duration::from_secs(2);
 /// The maximum pause between two measurements of reclaimable disk space. Below it, the pause is chosen
 /// so that measuring takes 1% of the time.
-const SAMPLE_PAUSE_MAX: Duration = Duration::from_mins(2);
+const GARBAGE_SAMPLE_PAUSE_MAX: Duration = Duration::from_mins(2);
 /// One measurement of reclaimable space reads at most this many SSTables.
-const SAMPLE_TABLES: usize = 16;
+const SSTABLES_PER_GARBAGE_SAMPLE: usize = 16;
 /// At least this many measurements of reclaimable space follow a write, and enough to sample every SSTable.
-const SAMPLES_MIN: usize = 4;
+const GARBAGE_SAMPLES_MIN: usize = 4;
 /// A compaction that an operator requests rewrites an SSTable if more than 1/200 of it is reclaimable.
 const MANUAL_RECLAIM_DIVISOR: u64 = 200;
 
@@ -53,9 +55,9 @@ pub(super) fn run(fjall: &FjallAdapter, writer: &SharedWriter) {
         fjall,
         writer,
         queue: &fjall.queue,
-        low_disk_sample_at: now + LOW_DISK_SAMPLE_PAUSE,
-        next_sample_at: now + SAMPLE_PAUSE,
-        samples_left: SAMPLES_MIN,
+        low_disk_sample_at: now + LOW_DISK_GARBAGE_SAMPLE_PAUSE,
+        next_sample_at: now + GARBAGE_SAMPLE_PAUSE,
+        samples_left: GARBAGE_SAMPLES_MIN,
         sample_round: 0,
         written_bytes: 0,
     };
@@ -86,12 +88,15 @@ impl Maintenance<'_> {
                 let pause = self
                     .low_disk_sample_at
                     .saturating_duration_since(Instant::now());
-                self.queue
-                    .sleep_until_needed(pause.min(LOW_DISK_SAMPLE_PAUSE).saturating_sub(TICK));
+                self.queue.sleep_until_needed(
+                    pause
+                        .min(LOW_DISK_GARBAGE_SAMPLE_PAUSE)
+                        .saturating_sub(POLL_INTERVAL),
+                );
             }
             previous = statistics;
-            self.queue.sleep(TICK);
-            let state = self.queue.state();
+            self.queue.sleep(POLL_INTERVAL);
+            let state = self.queue.lock_state();
             let request_seq = state.requested_compaction;
             let is_requested = request_seq > state.compaction.completed_request;
             if state.stop {
@@ -105,7 +110,7 @@ impl Maintenance<'_> {
             if is_requested {
                 self.compact(request_seq);
             } else if Instant::now() >= self.low_disk_sample_at
-                && let Err(error) = self.check_dead_space()
+                && let Err(error) = self.reclaim_space_if_worthwhile()
             {
                 self.on_reclaim_error(error.as_ref());
             } else if let Err(error) = self.run_pending_compaction() {
@@ -118,10 +123,10 @@ impl Maintenance<'_> {
     fn run_pending_compaction(&self) -> Result<(), Box<dyn Error>> {
         let free = self.reclaimer().free_bytes().unwrap_or(0);
         let is_safe = free >= self.fjall.options.disk_low_bytes
-            && self.queue.state().repair_request.is_none();
+            && self.queue.lock_state().repair_request.is_none();
         if is_safe
             && self.queue.check_not_failed().is_ok()
-            && let Ok((db, keyspace)) = self.fjall.handles()
+            && let Ok((db, keyspace)) = self.fjall.database_and_keyspace()
         {
             database::compact_once(&db, &keyspace)?;
         }
@@ -130,7 +135,7 @@ impl Maintenance<'_> {
 
     /// Reopens the database if its journal has been deleted. Closing it writes the journal again.
     fn replace_deleted_wal(&self) {
-        let is_deleted = self.fjall.wal().is_deleted();
+        let is_deleted = self.fjall.lock_wal_detector().is_deleted();
         if is_deleted && self.fjall.has_disk_space(JOURNAL_FILE_BYTES) {
             // The result can be ignored: `reopen` marks the store as failed on an error.
             let _ = self.fjall.reopen(&self.writer.lock(), WORKERS, || Ok(()));
@@ -152,9 +157,12 @@ impl Maintenance<'_> {
             );
             return Ok(false);
         }
-        if self.queue.state().failed_repair.is_none() {
+        if self.queue.lock_state().failed_repair.is_none() {
             let error = "no file is corrupt; the log has the engine's error";
-            return Err(self.queue.fail("a compaction or a flush", &error).into());
+            return Err(self
+                .queue
+                .mark_store_failed("a compaction or a flush", &error)
+                .into());
         }
         self.fjall.reopen(&self.writer.lock(), WORKERS, || Ok(()))?;
         Ok(false)
@@ -162,17 +170,17 @@ impl Maintenance<'_> {
 
     /// Runs the compaction that an operator has requested. It begins again if a repair interrupts it.
     fn compact(&self, request_seq: u64) {
-        let usages = self.reclaimer().measure(usize::MAX, 0);
+        let usages = self.reclaimer().estimate_reclaimable_space(usize::MAX, 0);
         let failure = usages
             .and_then(|usages| self.reclaimer().reclaim(usages, MANUAL_RECLAIM_DIVISOR))
             .err();
         if let Some(error) = &failure {
             self.on_reclaim_error(error.as_ref());
         }
-        if self.queue.state().must_interrupt() {
+        if self.queue.lock_state().must_interrupt_compaction() {
             return;
         }
-        self.queue.state().compaction = CompactionProgress {
+        self.queue.lock_state().compaction = CompactionProgress {
             completed_request: request_seq,
             percent: 0,
             failure: failure.map(|error| error.to_string()),
@@ -180,14 +188,14 @@ impl Maintenance<'_> {
     }
 
     /// Samples the SSTables, and compacts if they hold enough overwritten or deleted values.
-    fn check_dead_space(&mut self) -> Result<(), Box<dyn Error>> {
+    fn reclaim_space_if_worthwhile(&mut self) -> Result<(), Box<dyn Error>> {
         let began = Instant::now();
-        self.low_disk_sample_at = began + LOW_DISK_SAMPLE_PAUSE;
+        self.low_disk_sample_at = began + LOW_DISK_GARBAGE_SAMPLE_PAUSE;
         let is_low = self.reclaimer().free_bytes()? < self.fjall.options.disk_low_bytes;
         if !is_low && began < self.next_sample_at {
             return Ok(());
         }
-        self.next_sample_at = began + SAMPLE_PAUSE;
+        self.next_sample_at = began + GARBAGE_SAMPLE_PAUSE;
         let writer = self.writer.lock();
         let options = self.fjall.options;
         let written = writer.written_bytes - self.written_bytes;
@@ -196,9 +204,9 @@ impl Maintenance<'_> {
         drop(writer);
         self.reclaimer().delete_obsolete_files()?;
         let is_busy = written >= options.memtable_bytes_max;
-        let is_deferred = self.queue.state().reclaim_policy.only_on_request;
+        let is_deferred = self.queue.lock_state().reclaim_policy.only_on_request;
         self.samples_left = if written > 0 || is_deferred {
-            SAMPLES_MIN.max(tables.div_ceil(SAMPLE_TABLES))
+            GARBAGE_SAMPLES_MIN.max(tables.div_ceil(SSTABLES_PER_GARBAGE_SAMPLE))
         } else {
             self.samples_left.saturating_sub(1)
         };
@@ -206,10 +214,13 @@ impl Maintenance<'_> {
             return Ok(());
         }
         self.sample_round += 1;
-        let mut usages = self.reclaimer().measure(SAMPLE_TABLES, self.sample_round)?;
+        let mut usages = self
+            .reclaimer()
+            .estimate_reclaimable_space(SSTABLES_PER_GARBAGE_SAMPLE, self.sample_round)?;
         let took = began.elapsed();
-        self.low_disk_sample_at = Instant::now() + LOW_DISK_SAMPLE_PAUSE.max(took * 4);
-        self.next_sample_at = began + (took * 100).clamp(SAMPLE_PAUSE, SAMPLE_PAUSE_MAX);
+        self.low_disk_sample_at = Instant::now() + LOW_DISK_GARBAGE_SAMPLE_PAUSE.max(took * 4);
+        self.next_sample_at =
+            began + (took * 100).clamp(GARBAGE_SAMPLE_PAUSE, GARBAGE_SAMPLE_PAUSE_MAX);
         let ReclaimThreshold { bytes_min, divisor } = ReclaimThreshold::new(is_low, is_busy);
         let bytes: u64 = usages.iter().map(|usage| usage.bytes).sum();
         let dead: u64 = usages.iter().map(|usage| usage.dead_bytes).sum();
@@ -228,16 +239,16 @@ impl Maintenance<'_> {
                 {
                     return Ok(());
                 }
-                if tables > SAMPLE_TABLES {
-                    usages = self.reclaimer().measure(usize::MAX, 0)?;
+                if tables > SSTABLES_PER_GARBAGE_SAMPLE {
+                    usages = self.reclaimer().estimate_reclaimable_space(usize::MAX, 0)?;
                 }
             }
             self.reclaimer().reclaim(usages, divisor * 2)?;
             // Sample again soon, because other SSTables probably have as much dead space.
-            self.samples_left = self.samples_left.max(SAMPLES_MIN);
+            self.samples_left = self.samples_left.max(GARBAGE_SAMPLES_MIN);
             self.next_sample_at = self
                 .next_sample_at
-                .min(Instant::now() + SAMPLE_PAUSE.max(began.elapsed() * 4));
+                .min(Instant::now() + GARBAGE_SAMPLE_PAUSE.max(began.elapsed() * 4));
             let mib = self.fjall.disk_bytes() / MIB;
             tracing::info!(mib, "compacted the store");
         }
@@ -251,7 +262,7 @@ impl Maintenance<'_> {
         {
             self.queue.request_repair(&[], error);
         }
-        if !self.queue.state().must_interrupt() {
+        if !self.queue.lock_state().must_interrupt_compaction() {
             tracing::warn!(%error, "the store cannot reclaim disk space");
         }
     }

@@ -20,7 +20,7 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::{
-    CommitWorker, DiskEngine, Durability, Engine as _, Persist, ScanBounds,
+    CommitWorker, DiskEngine, Durability, Engine as _, ScanBounds, SyncMode,
     conformance::support::{BlockKind, LsmLevel, wait_until},
     free_bytes,
 };
@@ -68,7 +68,7 @@ fn versioned_puts(numbers: Range<u64>, version: u64) -> Vec<Write> {
 
 /// Commits the writes, and flushes them into a new SSTable. Returns the path of its file.
 fn write_sstable(engine: &mut DiskEngine, writes: &[Write]) -> PathBuf {
-    engine.commit(writes, Persist::Now).unwrap();
+    engine.commit(writes, SyncMode::Now).unwrap();
     let keyspace = adapter(engine).read(Keyspace::clone).unwrap();
     keyspace.rotate_memtable_and_wait().unwrap();
     let version = keyspace.tree.current_version();
@@ -147,7 +147,7 @@ fn memtable_size_can_change_between_restarts() {
         let (mut engine, _) = DiskEngine::open(dir.path(), options).unwrap();
         for number in 0..20 {
             let writes = versioned_puts(number..number + 1, 1);
-            engine.commit(&writes, Persist::Later).unwrap();
+            engine.commit(&writes, SyncMode::Later).unwrap();
         }
         let size = |keyspace: &Keyspace| keyspace.tree.active_memtable().size();
         let size = adapter(&engine).read(size).unwrap();
@@ -159,7 +159,7 @@ fn memtable_size_can_change_between_restarts() {
 fn idle_store_reclaims_deleted_space() {
     let (_dir, mut engine, table) = populated_engine(options());
     let deletes: Vec<Write> = (0..KEYS).map(delete).collect();
-    engine.commit(&deletes, Persist::Now).unwrap();
+    engine.commit(&deletes, SyncMode::Now).unwrap();
     wait_until("the files shrink", || sstable_dir_bytes(&table) < 100_000);
 }
 
@@ -173,11 +173,11 @@ fn large_store_reclaims_space_only_when_reopen_is_allowed() {
     engine.reader.set_reopen_allowed(false);
     let before = sstable_dir_bytes(&table);
     let deletes: Vec<Write> = (50..KEYS).map(delete).collect();
-    engine.commit(&deletes, Persist::Now).unwrap();
+    engine.commit(&deletes, SyncMode::Now).unwrap();
     wait_until("the copying begins", || {
-        engine.reader.compaction().percent >= 50
+        engine.reader.compaction_progress().percent >= 50
     });
-    thread::sleep(4 * crate::disk::maintenance::TICK);
+    thread::sleep(4 * crate::disk::maintenance::POLL_INTERVAL);
     assert!(sstable_dir_bytes(&table) >= before);
     engine.reader.set_reopen_allowed(true);
     wait_until("the files shrink", || {
@@ -203,7 +203,7 @@ fn sampling_reclaims_space_across_many_sstables() {
     assert!(tables.unwrap() > 32, "it takes three samples to see all");
     let is_kept = |number: u64| number.is_multiple_of(3);
     let deletes: Vec<Write> = (0..MANY).filter(|at| !is_kept(*at)).map(delete).collect();
-    engine.commit(&deletes, Persist::Now).unwrap();
+    engine.commit(&deletes, SyncMode::Now).unwrap();
     // The margin is below the 4 MB that would remain if one sample of SSTables were skipped.
     let bytes_max = KEYS * VALUE_BYTES as u64 + 3_000_000;
     wait_until("the files shrink", || sstable_dir_bytes(&table) < bytes_max);
@@ -227,16 +227,16 @@ fn full_and_per_table_compaction_keep_exactly_live_values() {
         write_sstable(&mut engine, &versioned_puts(0..200, 2));
         write_sstable(&mut engine, &versioned_puts(0..100, 3));
         let deletes: Vec<Write> = (100..400).map(delete).collect();
-        engine.commit(&deletes, Persist::Later).unwrap();
-        engine.reader.compact(1);
+        engine.commit(&deletes, SyncMode::Later).unwrap();
+        engine.reader.request_compaction(1);
         wait_until("the compaction ends", || {
-            engine.reader.compaction().completed_request == 1
+            engine.reader.compaction_progress().completed_request == 1
         });
-        assert_eq!(engine.reader.compaction().failure, None);
+        assert_eq!(engine.reader.compaction_progress().failure, None);
         let bytes = sstable_dir_bytes(&table);
         assert!(bytes < 310 * VALUE_BYTES as u64, "{bytes}");
         engine
-            .commit(&versioned_puts(0..1, 4), Persist::Now)
+            .commit(&versioned_puts(0..1, 4), SyncMode::Now)
             .unwrap();
         for _ in 0..2 {
             for number in 0..KEYS {
@@ -288,10 +288,10 @@ fn closing_gap_does_not_hide_second_loss_of_same_range() {
         let saved_as = dir.path().join(format!("engine.damaged-{version}"));
         wait_until("the file is replaced", || saved_as.exists());
         engine.flush().unwrap();
-        engine.reader.gaps()[0]
+        engine.reader.lost_token_ranges()[0]
     });
     engine
-        .commit(&[first.delete_marker()], Persist::Now)
+        .commit(&[first.delete_marker()], SyncMode::Now)
         .unwrap();
     assert!(get(&engine, 650).is_err(), "it is not absent");
 }
@@ -302,11 +302,11 @@ fn manual_compaction_repairs_last_block_of_large_filter() {
     let small = (KEYS..20_000).map(|number| put(number, Bytes::from_static(&[7; 50])));
     write_sstable(&mut engine, &small.collect::<Vec<_>>());
     let compact = |engine: &DiskEngine, request_seq| {
-        engine.reader.compact(request_seq);
+        engine.reader.request_compaction(request_seq);
         wait_until("the compaction ends", || {
-            engine.reader.compaction().completed_request == request_seq
+            engine.reader.compaction_progress().completed_request == request_seq
         });
-        assert_eq!(engine.reader.compaction().failure, None);
+        assert_eq!(engine.reader.compaction_progress().failure, None);
     };
     compact(&engine, 1);
     let version = adapter(&engine)
@@ -325,7 +325,10 @@ fn manual_compaction_repairs_last_block_of_large_filter() {
     compact(&engine, 2);
     assert!(dir.path().join("engine.damaged-1").exists());
     assert_eq!(get(&engine, 19_999), Ok(Some(Bytes::from_static(&[7; 50]))));
-    assert!(engine.reader.gaps().is_empty(), "no record was lost");
+    assert!(
+        engine.reader.lost_token_ranges().is_empty(),
+        "no record was lost"
+    );
 }
 
 #[test]
@@ -335,15 +338,15 @@ fn commits_continue_after_compaction_hits_corrupt_block() {
     // No read touches the corrupt block. Write more SSTables, until a compaction runs into it.
     for version in 2..=10 {
         engine
-            .commit(&versioned_puts(0..1, version), Persist::Now)
+            .commit(&versioned_puts(0..1, version), SyncMode::Now)
             .unwrap();
         drop(adapter(&engine).read(Keyspace::rotate_memtable_and_wait));
     }
     wait_until("a commit has waited for the repair", || {
         engine
-            .commit(&versioned_puts(1..2, 2), Persist::Now)
+            .commit(&versioned_puts(1..2, 2), SyncMode::Now)
             .unwrap();
-        !engine.reader.gaps().is_empty()
+        !engine.reader.lost_token_ranges().is_empty()
     });
     let engine = reopened(&dir, engine);
     assert!(get(&engine, 300).is_err());
@@ -364,7 +367,7 @@ fn waiting_for_hung_read_blocks_no_commits_or_reads() {
     let waits = fjall.read(|_| {
         let waits = [fjall.read_barrier(), fjall.read_barrier()];
         engine
-            .commit(&[put(1, "new".into())], Persist::Now)
+            .commit(&[put(1, "new".into())], SyncMode::Now)
             .unwrap();
         assert_eq!(reader.get(Table::Objects, &key(1)), Ok(Some("new".into())));
         assert!(waits.iter().all(|have_ended| !have_ended()));
@@ -385,7 +388,10 @@ fn put_in_bucket(bucket: u64, token: u64) -> Write {
 fn scan_skips_other_buckets_and_stops_before_corruption() {
     let dir = tempfile::tempdir().unwrap();
     let (mut engine, _) = DiskEngine::open(dir.path(), options()).unwrap();
-    engine.reader.queue().update(|state| state.stop = true);
+    engine
+        .reader
+        .maintenance_queue()
+        .update_and_notify(|state| state.stop = true);
     let writes: Vec<_> = (0..30)
         .map(|token| put_in_bucket(1 + token % 3, token))
         .collect();
@@ -416,14 +422,17 @@ fn scan_skips_other_buckets_and_stops_before_corruption() {
 fn commits_continue_when_engine_starts_no_compaction() {
     let dir = tempfile::tempdir().unwrap();
     let (mut engine, _) = DiskEngine::open(dir.path(), options()).unwrap();
-    engine.reader.queue().update(|state| state.stop = true);
+    engine
+        .reader
+        .maintenance_queue()
+        .update_and_notify(|state| state.stop = true);
     adapter(&engine)
         .reopen(&engine.writer.lock(), 0, || Ok(()))
         .unwrap();
     let keyspace = adapter(&engine).read(Keyspace::clone).unwrap();
     for version in 0..40 {
         engine
-            .commit(&versioned_puts(0..1, version), Persist::Later)
+            .commit(&versioned_puts(0..1, version), SyncMode::Later)
             .unwrap();
         keyspace.tree.flush_active_memtable(0).unwrap();
         assert!(
@@ -448,8 +457,8 @@ fn multi_bucket_scan_matches_sorted_map() {
         )
     };
     let writes: Vec<_> = (0..300).map(write).collect();
-    engine.commit(&writes, Persist::Later).unwrap();
-    model.commit(&writes, Persist::Later).unwrap();
+    engine.commit(&writes, SyncMode::Later).unwrap();
+    model.commit(&writes, SyncMode::Later).unwrap();
     for (items_max, bytes_max) in [
         (1, usize::MAX),
         (3, usize::MAX),

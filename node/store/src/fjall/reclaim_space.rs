@@ -25,15 +25,15 @@ use lsm_tree::{InternalValue, SeqNo, Table, TableId};
 
 use super::{adapter::FjallAdapter, database::WORKERS, sstable_rewrite::RewrittenTable};
 use crate::{
-    directory::free_bytes,
-    disk::{maintenance::TICK, writer::SharedWriter},
+    data_directory::free_bytes,
+    disk::{maintenance::POLL_INTERVAL, writer::SharedWriter},
     options::MIB,
 };
 
 /// How many milliseconds the maintenance thread waits for reads that may still need replaced values.
-const READ_WAIT_MS: u32 = 5_000;
+const WAIT_FOR_READERS_MS: u32 = 5_000;
 /// To estimate an SSTable's reclaimable space, one entry is checked for every so many bytes.
-const SAMPLE_BYTES: u64 = 8 << 10;
+const BYTES_PER_SAMPLED_ENTRY: u64 = 8 << 10;
 /// The longest wait for the memtable to be written.
 const FLUSH_WAIT: Duration = Duration::from_secs(10);
 
@@ -66,7 +66,11 @@ impl SpaceReclaimer<'_> {
 
     /// Estimates the reclaimable space in an evenly spread sample of at most `tables_max` SSTables. Each
     /// `round` selects another sample.
-    pub(super) fn measure(&self, tables_max: usize, round: usize) -> SpaceResult<Vec<TableUsage>> {
+    pub(super) fn estimate_reclaimable_space(
+        &self,
+        tables_max: usize,
+        round: usize,
+    ) -> SpaceResult<Vec<TableUsage>> {
         let keyspace = self.keyspace()?;
         let version = keyspace.tree.current_version();
         let step = version.table_count().div_ceil(tables_max).max(1);
@@ -92,7 +96,7 @@ impl SpaceReclaimer<'_> {
         // Leave a wide margin: writes continue during the compaction, and other nodes may use the same disk.
         let fits = live + options.memtable_bytes_max <= self.free_bytes()? / 4;
         if fits && live <= options.whole_compaction_bytes_max {
-            return self.compact_whole(options.table_bytes);
+            return self.compact_whole_store(options.table_bytes);
         }
         usages.retain(|usage| usage.dead_bytes > usage.bytes / divisor);
         // Rewrite SSTables with little live data first: their copies fit on a nearly full disk, and free
@@ -102,10 +106,10 @@ impl SpaceReclaimer<'_> {
         while done < usages.len() {
             let drafts = self.rewrite_next_tables(&usages, &mut done)?;
             while self.free_bytes()? >= options.disk_low_bytes
-                && self.fjall.queue.state().reclaim_policy.defers_reopen
+                && self.fjall.queue.lock_state().reclaim_policy.defers_reopen
             {
                 self.report_progress(50, done - 1, usages.len())?;
-                self.fjall.queue.sleep(TICK);
+                self.fjall.queue.sleep(POLL_INTERVAL);
             }
             let mut writer = self.writer.lock();
             // Sync first: once the old values are gone, a power cut must not lose the entries that
@@ -122,14 +126,14 @@ impl SpaceReclaimer<'_> {
     pub(super) fn delete_obsolete_files(&self) -> SpaceResult<()> {
         let keyspace = self.keyspace()?;
         if keyspace.tree.version_free_list_len() > 0 {
-            let oldest = self.oldest_reader()?;
+            let oldest = self.oldest_visible_sequence()?;
             let mut versions = keyspace.tree.get_version_history_lock();
             versions.maintenance(keyspace.path(), oldest)?;
         }
         Ok(())
     }
 
-    fn compact_whole(&self, table_bytes: u64) -> SpaceResult<()> {
+    fn compact_whole_store(&self, table_bytes: u64) -> SpaceResult<()> {
         let keyspace = self.keyspace()?;
         keyspace.rotate_memtable()?;
         let began = Instant::now();
@@ -139,7 +143,7 @@ impl SpaceReclaimer<'_> {
         }
         keyspace
             .tree
-            .major_compact(table_bytes, self.oldest_reader()?)?;
+            .major_compact(table_bytes, self.oldest_visible_sequence()?)?;
         self.delete_obsolete_files()
     }
 
@@ -151,7 +155,7 @@ impl SpaceReclaimer<'_> {
         done: &mut usize,
     ) -> SpaceResult<Vec<RewrittenTable>> {
         let keyspace = self.keyspace()?;
-        let folder = self.writer.lock().directory.drafts_path();
+        let folder = self.writer.lock().directory.repair_staging_path();
         let mut drafts = Vec::new();
         let floor = self.free_bytes()? / 2;
         for usage in &usages[*done..] {
@@ -187,23 +191,23 @@ impl SpaceReclaimer<'_> {
     /// Reports the compaction's progress: `done` of `all` steps of its current half, which begins at
     /// `percent` (0 or 50). Fails if the maintenance thread must interrupt the compaction.
     fn report_progress(&self, percent: u8, done: usize, all: usize) -> SpaceResult<()> {
-        let mut state = self.fjall.queue.state();
+        let mut state = self.fjall.queue.lock_state();
         state.compaction.percent = percent + u8::try_from(50 * done / all).unwrap_or(50);
-        if state.must_interrupt() {
+        if state.must_interrupt_compaction() {
             return Err("it was interrupted".into());
         }
         Ok(())
     }
 
     /// Returns the oldest sequence number that a present or future read can see.
-    fn oldest_reader(&self) -> SpaceResult<SeqNo> {
+    fn oldest_visible_sequence(&self) -> SpaceResult<SeqNo> {
         let writer = self.writer.lock();
-        let (db, _) = self.fjall.handles()?;
+        let (db, _) = self.fjall.database_and_keyspace()?;
         let oldest = db.visible_seqno();
         let have_ended = self.fjall.read_barrier();
         // Release the writer while waiting, so that a hung read does not block commits.
         drop(writer);
-        for _ in 0..READ_WAIT_MS {
+        for _ in 0..WAIT_FOR_READERS_MS {
             if have_ended() {
                 return Ok(oldest);
             }
@@ -213,7 +217,7 @@ impl SpaceReclaimer<'_> {
     }
 
     fn keyspace(&self) -> SpaceResult<Keyspace> {
-        Ok(self.fjall.handles()?.1)
+        Ok(self.fjall.database_and_keyspace()?.1)
     }
 }
 
@@ -222,9 +226,9 @@ fn estimate_usage(keyspace: &Keyspace, table: &Table) -> lsm_tree::Result<TableU
     let mut dead = 0;
     for entry in table.scan()? {
         let entry = entry?;
-        let before = read / SAMPLE_BYTES;
+        let before = read / BYTES_PER_SAMPLED_ENTRY;
         read += (entry.key.user_key.len() + entry.value.len()) as u64;
-        let samples = read / SAMPLE_BYTES - before;
+        let samples = read / BYTES_PER_SAMPLED_ENTRY - before;
         if samples > 0 && is_dead(keyspace, &entry)? {
             dead += samples;
         }
@@ -233,7 +237,7 @@ fn estimate_usage(keyspace: &Keyspace, table: &Table) -> lsm_tree::Result<TableU
     Ok(TableUsage {
         id: table.id(),
         bytes,
-        dead_bytes: bytes * dead / (read / SAMPLE_BYTES).max(1),
+        dead_bytes: bytes * dead / (read / BYTES_PER_SAMPLED_ENTRY).max(1),
     })
 }
 

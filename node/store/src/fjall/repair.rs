@@ -20,9 +20,9 @@ use super::{
     sstable_rewrite::RewrittenTable,
 };
 use crate::disk::{
-    adapter::EngineAdapter as _,
     bad_sectors::{BadSectors, is_eio},
     block_loss,
+    engine_adapter::EngineAdapter as _,
     key_layout::KeyRange,
     maintenance::RepairError,
     writer::{SharedWriter, Writer},
@@ -42,7 +42,7 @@ pub(super) fn repair(
     writer: &SharedWriter,
     suspect: &[u8],
 ) -> Result<bool, RepairError> {
-    let drafts = writer.lock().directory.drafts_path();
+    let drafts = writer.lock().directory.repair_staging_path();
     let dir = writer.lock().directory.path().to_owned();
     let Some(file) = find_failing_table(fjall, suspect)? else {
         return Ok(false);
@@ -73,8 +73,11 @@ pub(super) fn repair(
     // Reopen without compaction threads: a compaction could hit the corrupt block, and fjall would then
     // reject the commit.
     fjall.reopen(&writer, 0, || Ok(()))?;
-    let saved_as = commit_loss(fjall, &mut writer, &corruption)
-        .and_then(|()| Ok(writer.directory.keep_corrupt_table(&corruption.file)?));
+    let saved_as = record_data_loss(fjall, &mut writer, &corruption).and_then(|()| {
+        Ok(writer
+            .directory
+            .preserve_corrupt_sstable(&corruption.file)?)
+    });
     fjall.reopen(&writer, WORKERS, || {
         if saved_as.is_ok() {
             draft.install()
@@ -83,12 +86,12 @@ pub(super) fn repair(
         }
     })?;
     block_loss::log_repair(&corruption.file, &saved_as?, corruption.lost.len());
-    writer.save_meta()?;
+    writer.save_metadata_backup()?;
     Ok(true)
 }
 
 fn find_failing_table(fjall: &FjallAdapter, suspect: &[u8]) -> Result<Option<File>, RepairError> {
-    let version = fjall.handles()?.1.tree.current_version();
+    let version = fjall.database_and_keyspace()?.1.tree.current_version();
     // The sort is stable, so newer SSTables come first. Compactions read them most often.
     let mut files: Vec<&File> = version.iter_tables().collect();
     files.sort_by_key(|file| !file.metadata.key_range.contains_key(suspect));
@@ -186,7 +189,7 @@ fn iterator_steps_max(file: &File) -> usize {
 
 impl CorruptTable {
     /// Fails unless the same blocks are still unreadable. The loss is recorded correctly only if they are.
-    fn check_unchanged(&self, keyspace: &Keyspace) -> Result<(), RepairError> {
+    fn check_still_unreadable(&self, keyspace: &Keyspace) -> Result<(), RepairError> {
         let mut lost = Vec::new();
         let version = keyspace.tree.current_version();
         if let Some(file) = version.iter_tables().find(|file| *file.path == self.file) {
@@ -204,20 +207,20 @@ impl CorruptTable {
         Ok(self
             .bad_sectors
             .iter()
-            .try_for_each(BadSectors::check_unchanged)?)
+            .try_for_each(BadSectors::check_still_unreadable)?)
     }
 }
 
-fn commit_loss(
+fn record_data_loss(
     fjall: &FjallAdapter,
     writer: &mut Writer,
     corruption: &CorruptTable,
 ) -> Result<(), RepairError> {
     let CorruptTable { file, lost, .. } = corruption;
-    let (keyspace, view) = (fjall.handles()?.1, fjall.view());
+    let (keyspace, view) = (fjall.database_and_keyspace()?.1, fjall.read_view());
     let mut batch = Vec::new();
     for range in lost {
-        for entry in possibly_superseded(&keyspace, writer.directory.path(), file, range)? {
+        for entry in possibly_overwritten_values(&keyspace, writer.directory.path(), file, range)? {
             let value = Bytes::copy_from_slice(&entry.value);
             batch.extend(block_loss::invalidate_row(
                 &*view,
@@ -226,17 +229,19 @@ fn commit_loss(
             ));
         }
     }
-    batch.extend(block_loss::writes_for_loss(writer, &*view, &*view, lost)?);
+    batch.extend(block_loss::writes_recording_loss(
+        writer, &*view, &*view, lost,
+    )?);
     drop(view);
-    corruption.check_unchanged(&keyspace)?;
-    if !fjall.has_disk_space(batch.iter().map(Write::bytes).sum()) {
+    corruption.check_still_unreadable(&keyspace)?;
+    if !fjall.has_disk_space(batch.iter().map(Write::size_bytes).sum()) {
         return Err(RepairError::NoSpace);
     }
-    Ok(writer.commit_loss(&batch)?)
+    Ok(writer.record_data_loss(&batch)?)
 }
 
 /// Returns the values in older SSTables that a block of the file `corrupt` may have overwritten or deleted.
-fn possibly_superseded(
+fn possibly_overwritten_values(
     keyspace: &Keyspace,
     dir: &Path,
     corrupt: &Path,

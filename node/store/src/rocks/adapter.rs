@@ -19,15 +19,15 @@ use super::{
     garbage_estimate::GarbageEstimate,
 };
 use crate::{
-    directory::DataDirectory,
+    data_directory::DataDirectory,
     disk::{
-        adapter::{CommitBatch, EngineAdapter, EngineView, ReadError, read_commit_number},
-        key_layout::SEQUENCE_KEY,
+        deleted_wal_detector::DeletedWalDetector,
+        engine_adapter::{CommitBatch, EngineAdapter, EngineView, ReadError, read_commit_number},
+        key_layout::LAST_COMMIT_NUMBER_KEY,
         maintenance::{MaintenanceQueue, WriteError},
         statistics::{Statistics, WriteStalls},
-        wal_watch::WalWatch,
     },
-    engine::{CommitError, Persist},
+    engine::{CommitError, SyncMode},
     options::{DiskOptions, MIB},
 };
 
@@ -40,7 +40,7 @@ pub(super) struct RocksAdapter {
     /// The value of [`COMMIT_COUNT_KEY`].
     last_commit: AtomicU64,
     garbage: Mutex<GarbageEstimate>,
-    wal: Mutex<WalWatch>,
+    wal: Mutex<DeletedWalDetector>,
     /// The data directory.
     pub(super) dir: PathBuf,
     pub(super) engine_dir: PathBuf,
@@ -57,7 +57,7 @@ impl RocksAdapter {
             database: RwLock::default(),
             last_commit: sequence.into(),
             garbage: GarbageEstimate::read(&engine_dir).into(),
-            wal: WalWatch::new(engine_dir.clone(), "log").into(),
+            wal: DeletedWalDetector::new(engine_dir.clone(), "log").into(),
             dir: directory.path().to_owned(),
             engine_dir,
             options,
@@ -67,7 +67,7 @@ impl RocksAdapter {
     }
 
     /// Returns the number of the last commit that the database holds.
-    pub(super) fn sequence(&self) -> u64 {
+    pub(super) fn last_commit_number(&self) -> u64 {
         self.last_commit.load(Ordering::Relaxed)
     }
 
@@ -89,10 +89,10 @@ impl RocksAdapter {
     }
 
     /// Returns the database if it is writable.
-    pub(super) fn db(&self) -> Result<Arc<DB>, WriteError> {
+    pub(super) fn writable_db(&self) -> Result<Arc<DB>, WriteError> {
         match self.database() {
             Database::Writable(db) => Ok(db),
-            _ if self.queue.state().repair_request.is_some() => Err(WriteError::NeedsRepair),
+            _ if self.queue.lock_state().repair_request.is_some() => Err(WriteError::NeedsRepair),
             Database::ReadOnly(_) | Database::Closed => Err(WriteError::Error(CommitError::Full)),
         }
     }
@@ -109,7 +109,8 @@ impl RocksAdapter {
     pub(super) fn reopen_read_only(&self) -> Result<(), ReadError> {
         self.close_database();
         let database = Database::open_read_only(&self.engine_dir, self.options)?;
-        if read_commit_number(&database, &SEQUENCE_KEY).is_ok_and(|found| found != self.sequence())
+        if read_commit_number(&database, &LAST_COMMIT_NUMBER_KEY)
+            .is_ok_and(|found| found != self.last_commit_number())
         {
             return Err(self.fail_on_lost_commits());
         }
@@ -125,8 +126,8 @@ impl RocksAdapter {
             .map_err(|error| ReadError::Io(error.to_string()))?;
         self.close_database();
         let opened = Database::open(&self.engine_dir, self.options).and_then(|database| {
-            for key in [&SEQUENCE_KEY[..], &COMMIT_COUNT_KEY] {
-                if read_commit_number(&database, key)? != self.sequence() {
+            for key in [&LAST_COMMIT_NUMBER_KEY[..], &COMMIT_COUNT_KEY] {
+                if read_commit_number(&database, key)? != self.last_commit_number() {
                     return Err(self.fail_on_lost_commits());
                 }
             }
@@ -146,7 +147,7 @@ impl RocksAdapter {
     fn fail_on_lost_commits(&self) -> ReadError {
         let failure = self
             .queue
-            .fail("reopening", &"the WAL does not end at the last commit");
+            .mark_store_failed("reopening", &"the WAL does not end at the last commit");
         ReadError::Io(failure.to_string())
     }
 
@@ -163,25 +164,29 @@ impl RocksAdapter {
                 .is_ok()
         };
         // A database that cannot flush accepts no commits either, so a copy of its WAL stays complete.
-        if !self.db().is_ok_and(flush)
-            && let Err(error) = wal.restore()
+        if !self.writable_db().is_ok_and(flush)
+            && let Err(error) = wal.restore_deleted_wal()
         {
             tracing::error!(%error, "cannot save the deleted write-ahead log; do not stop this node");
         }
     }
 
     /// Writes the batch that `build` returns, and waits if flushes or compactions are behind.
-    fn submit(&self, build: impl Fn() -> WriteBatch, persist: Persist) -> Result<(), WriteError> {
+    fn write_batch_blocking(
+        &self,
+        build: impl Fn() -> WriteBatch,
+        persist: SyncMode,
+    ) -> Result<(), WriteError> {
         let mut options = WriteOptions::new();
-        options.set_sync(persist == Persist::Now);
+        options.set_sync(persist == SyncMode::Now);
         options.set_no_slowdown(true);
-        match self.db()?.write_opt(build(), &options) {
+        match self.writable_db()?.write_opt(build(), &options) {
             Err(error) if error.kind() == ErrorKind::Incomplete => {}
             outcome => {
                 return outcome.map_err(|error| self.on_write_error("commit", error.as_ref()));
             }
         }
-        self.stalls.measure(|| {
+        self.stalls.time_write_stall(|| {
             let errors = self.int_property("background-errors");
             // Wait here, because RocksDB would wait for ever if its compactions lack disk space.
             while self.int_property("is-write-stopped") > 0 {
@@ -192,7 +197,7 @@ impl RocksAdapter {
                 thread::sleep(WRITE_STOP_POLL);
             }
             options.set_no_slowdown(false);
-            let outcome = self.db()?.write_opt(build(), &options);
+            let outcome = self.writable_db()?.write_opt(build(), &options);
             outcome.map_err(|error| self.on_write_error("commit", error.as_ref()))
         })
     }
@@ -203,7 +208,7 @@ impl RocksAdapter {
         let mut options = WriteOptions::new();
         options.disable_wal(true);
         options.set_no_slowdown(true);
-        match self.db()?.write_opt(WriteBatch::new(), &options) {
+        match self.writable_db()?.write_opt(WriteBatch::new(), &options) {
             Err(error) if error.kind() != ErrorKind::Incomplete => {
                 Err(self.on_write_error("a compaction or a flush", error.as_ref()))
             }
@@ -213,9 +218,9 @@ impl RocksAdapter {
 
     /// Classifies a write error. The store fails permanently, unless the disk is full or a repair can help.
     pub(super) fn on_write_error(&self, operation: &str, error: &str) -> WriteError {
-        match ErrorClass::of(error) {
+        match ErrorClass::from_message(error) {
             ErrorClass::NoSpace => WriteError::Error(CommitError::Full),
-            ErrorClass::Other => self.queue.fail(operation, &error),
+            ErrorClass::Other => self.queue.mark_store_failed(operation, &error),
             ErrorClass::Corrupt | ErrorClass::BadSector => self.queue.request_repair(&[], error),
         }
     }
@@ -235,7 +240,7 @@ impl RocksAdapter {
     }
 
     /// Returns the number of SSTables and their bytes, rounded to MiB, for each level.
-    fn levels(&self) -> Vec<(usize, u64)> {
+    fn lsm_level_sizes(&self) -> Vec<(usize, u64)> {
         let table = self.property("levelstats");
         let level = |row: &str| {
             let mut cells = row.split_whitespace().skip(1);
@@ -251,13 +256,13 @@ impl RocksAdapter {
             .collect()
     }
 
-    pub(super) fn garbage(&self) -> MutexGuard<'_, GarbageEstimate> {
+    pub(super) fn lock_garbage_estimate(&self) -> MutexGuard<'_, GarbageEstimate> {
         self.garbage.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl EngineAdapter for RocksAdapter {
-    fn view(&self) -> Box<dyn EngineView + '_> {
+    fn read_view(&self) -> Box<dyn EngineView + '_> {
         Box::new(self.database())
     }
 
@@ -265,9 +270,9 @@ impl EngineAdapter for RocksAdapter {
         error_class::needs_repair(error)
     }
 
-    fn write(&self, batch: &CommitBatch<'_>, persist: Persist) -> Result<(), WriteError> {
+    fn write(&self, batch: &CommitBatch<'_>, persist: SyncMode) -> Result<(), WriteError> {
         // The commit number rises by one, except that a commit recording a loss skips the lost numbers.
-        let step = batch.sequence.wrapping_sub(self.sequence());
+        let step = batch.sequence.wrapping_sub(self.last_commit_number());
         let sizes = batch
             .changes
             .iter()
@@ -284,23 +289,25 @@ impl EngineAdapter for RocksAdapter {
             native.merge(COMMIT_COUNT_KEY, step.to_le_bytes());
             native
         };
-        let freed = self.garbage().sample(&*self.db()?, batch);
-        self.submit(build, persist)?;
+        let freed = self
+            .lock_garbage_estimate()
+            .estimate_freed_bytes(&*self.writable_db()?, batch);
+        self.write_batch_blocking(build, persist)?;
         self.last_commit.store(batch.sequence, Ordering::Relaxed);
-        self.garbage().add(freed, bytes);
+        self.lock_garbage_estimate().record_batch(freed, bytes);
         Ok(())
     }
 
     fn sync(&self) -> Result<(), WriteError> {
         // A synced write covers all earlier ones. `flush_wal` would turn a full disk into a fatal error.
-        self.submit(WriteBatch::new, Persist::Now)
+        self.write_batch_blocking(WriteBatch::new, SyncMode::Now)
     }
 
     fn compaction_headroom(&self) -> u64 {
         // Deletes free nothing until they leave level 0, which is merged with the whole base level.
         let base = self.int_property("base-level");
         let merged = (0..)
-            .zip(self.levels())
+            .zip(self.lsm_level_sizes())
             .take_while(|(level, _)| *level <= base);
         merged.map(|(_, (_, bytes))| bytes).sum()
     }
@@ -312,7 +319,7 @@ impl EngineAdapter for RocksAdapter {
     fn statistics(&self) -> Statistics {
         Statistics {
             tables_by_level: self
-                .levels()
+                .lsm_level_sizes()
                 .into_iter()
                 .map(|(tables, _)| tables)
                 .collect(),
@@ -323,13 +330,13 @@ impl EngineAdapter for RocksAdapter {
         }
     }
 
-    fn queue(&self) -> &MaintenanceQueue {
+    fn maintenance_queue(&self) -> &MaintenanceQueue {
         &self.queue
     }
 
     fn close(&self) {
         self.replace_deleted_wal();
-        if let Ok(db) = self.db() {
+        if let Ok(db) = self.writable_db() {
             db.cancel_all_background_work(true);
         }
     }

@@ -8,7 +8,7 @@ use rocksdb::{DB, LiveFile, ReadOptions};
 use super::settings;
 use crate::{
     disk::{
-        adapter::{EngineView, Entries, ReadError},
+        engine_adapter::{EngineView, Entries, ReadError},
         key_layout::KeyRange,
     },
     options::DiskOptions,
@@ -38,7 +38,7 @@ impl Database {
 
     /// Opens the database without changing any file, even if SSTables are corrupt or missing.
     pub(super) fn open_read_only(engine: &Path, options: DiskOptions) -> Result<Self, ReadError> {
-        let settings = settings::tolerant_db_options(options)?;
+        let settings = settings::corruption_tolerant_options(options)?;
         Ok(Self::ReadOnly(
             DB::open_for_read_only(&settings, engine, false)?.into(),
         ))
@@ -52,7 +52,7 @@ impl Database {
     }
 
     /// Returns the SSTables that the MANIFEST lists.
-    pub(super) fn tables(&self) -> Result<Vec<LiveFile>, ReadError> {
+    pub(super) fn live_sstables(&self) -> Result<Vec<LiveFile>, ReadError> {
         let mut files = self.db()?.live_files()?;
         for file in &mut files {
             file.name.retain(|letter| letter != '/');
@@ -61,9 +61,9 @@ impl Database {
     }
 
     /// Returns the SSTables that are missing or have the wrong size. RocksDB would notice only at a read.
-    pub(super) fn incomplete_tables(&self) -> Result<Vec<LiveFile>, ReadError> {
+    pub(super) fn missing_or_truncated_sstables(&self) -> Result<Vec<LiveFile>, ReadError> {
         let engine = self.db()?.path();
-        let mut files = self.tables()?;
+        let mut files = self.live_sstables()?;
         files.retain(|file| match engine.join(&file.name).metadata() {
             Ok(found) => found.len() != file.size as u64,
             Err(error) => error.kind() == std::io::ErrorKind::NotFound,
@@ -72,7 +72,7 @@ impl Database {
     }
 }
 
-/// Returns the number of a file from [`Database::tables`].
+/// Returns the number of a file from [`Database::live_sstables`].
 pub(super) fn file_number(file: &LiveFile) -> u64 {
     file.name.trim_end_matches(".sst").parse().unwrap_or(0)
 }

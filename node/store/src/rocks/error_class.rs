@@ -1,6 +1,6 @@
 //! Classifies RocksDB's errors.
 
-use crate::disk::adapter::ReadError;
+use crate::disk::engine_adapter::ReadError;
 
 /// What an error means for the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -16,7 +16,7 @@ pub(super) enum ErrorClass {
 
 impl ErrorClass {
     /// Classifies a message, which is all that RocksDB's C API reveals of an error.
-    pub(super) fn of(message: &str) -> Self {
+    pub(super) fn from_message(message: &str) -> Self {
         let has = |text| message.contains(text);
         // RocksDB also reports a file that it may not open as corrupt, and then quotes the IO error.
         if !has("IO error") {
@@ -28,7 +28,7 @@ impl ErrorClass {
         }
         // After a failed sync of the WAL or its directory, the batch may be on disk.
         let is_wal_sync = has("sync: ") && !has(".sst: ") && !has("/MANIFEST-");
-        let names_table = table_in_error(message).is_some();
+        let names_table = sstable_named_in_error(message).is_some();
         // A file also cannot be created if its directory is gone, which says nothing about its contents.
         let is_missing = has("No such file or directory") && !has("for appending");
         // glibc says "Disk quota exceeded", and musl "Quota exceeded".
@@ -47,14 +47,14 @@ impl ErrorClass {
 /// Returns whether the error may be due to a corrupt SSTable or a bad sector.
 pub(super) fn needs_repair(error: &ReadError) -> bool {
     matches!(
-        ErrorClass::of(&error.to_string()),
+        ErrorClass::from_message(&error.to_string()),
         ErrorClass::Corrupt | ErrorClass::BadSector
     )
 }
 
 impl From<rocksdb::Error> for ReadError {
     fn from(error: rocksdb::Error) -> Self {
-        match ErrorClass::of(error.as_ref()) {
+        match ErrorClass::from_message(error.as_ref()) {
             ErrorClass::Corrupt => Self::Corrupt(error.into()),
             ErrorClass::BadSector | ErrorClass::NoSpace | ErrorClass::Other => {
                 Self::Io(error.into())
@@ -69,17 +69,17 @@ fn is_eio(message: &str) -> bool {
 }
 
 /// Returns the file name of the SSTable that a message mentions.
-pub(super) fn table_in_error(message: &str) -> Option<&str> {
+pub(super) fn sstable_named_in_error(message: &str) -> Option<&str> {
     let end = message.rfind(".sst")? + ".sst".len();
     message[..end].rsplit(['/', ' ']).next()
 }
 
 /// Returns the SSTable and the offset that a message mentions. Together, they identify a block.
-pub(super) fn block_in_error(message: &str) -> (Option<&str>, Option<&str>) {
+pub(super) fn block_named_in_error(message: &str) -> (Option<&str>, Option<&str>) {
     let offset = message
         .rsplit_once(" offset ")
         .and_then(|(_, rest)| rest.split(' ').next());
-    (table_in_error(message), offset)
+    (sstable_named_in_error(message), offset)
 }
 
 /// Returns the name of the engine's file for which RocksDB reports `EIO`.
@@ -149,7 +149,7 @@ mod tests {
                 "IO error: No space left on device: While fdatasync: /d/000009.sst: ",
             ),
         ] {
-            assert_eq!(ErrorClass::of(message), fault, "{message}");
+            assert_eq!(ErrorClass::from_message(message), fault, "{message}");
         }
     }
 }

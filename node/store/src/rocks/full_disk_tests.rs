@@ -8,7 +8,7 @@ use rand::Rng as _;
 use rand_pcg::Pcg64Mcg;
 
 use crate::{
-    CommitError, DiskEngine, DiskOptions, Engine as _, EngineKind, Persist,
+    CommitError, DiskEngine, DiskOptions, Engine as _, EngineKind, SyncMode,
     conformance::{
         child_process::{DISK_BYTES, rerun_on_small_disk},
         support::{compact, wait_until},
@@ -41,7 +41,7 @@ fn put(engine: &mut DiskEngine, number: u64, value: Bytes) -> bool {
         key: key(number),
         value,
     };
-    let outcome = engine.commit(&[write], Persist::Later);
+    let outcome = engine.commit(&[write], SyncMode::Later);
     assert!(
         matches!(outcome, Ok(()) | Err(CommitError::Full)),
         "{outcome:?}"

@@ -10,13 +10,13 @@ use rand::Rng as _;
 use rand_pcg::Pcg64Mcg;
 use rocksdb::DB;
 
-use crate::disk::{adapter::CommitBatch, key_layout::store_key};
+use crate::disk::{engine_adapter::CommitBatch, key_layout::engine_key_to_store_key};
 
 /// Values above this size are not sampled: they are not tombstones, and trigger compactions by themselves.
 const TOMBSTONE_BYTES_MAX: usize = 512;
 /// This many changes after each garbage check are all measured, because a few deletes may free large values.
-const EXACT_CHANGES: u64 = 512;
-/// Beyond `EXACT_CHANGES`, one change in this many is measured.
+const CHANGES_BEFORE_SAMPLING: u64 = 512;
+/// Beyond `CHANGES_BEFORE_SAMPLING`, one change in this many is measured.
 const SAMPLE_STEP: u64 = 64;
 
 /// The file in the engine's folder that holds the estimate. If it is lost, space comes back with ordinary
@@ -44,7 +44,7 @@ pub(super) struct GarbageSpan {
 }
 
 impl GarbageSpan {
-    pub(super) fn everything(dead_bytes: u64) -> Self {
+    pub(super) fn whole_keyspace(dead_bytes: u64) -> Self {
         Self {
             first: Vec::new(),
             last: vec![u8::MAX],
@@ -98,7 +98,7 @@ impl GarbageEstimate {
     }
 
     /// Estimates the bytes that a batch is about to free, by key.
-    pub(super) fn sample<'a>(
+    pub(super) fn estimate_freed_bytes<'a>(
         &mut self,
         db: &DB,
         batch: &'a CommitBatch<'_>,
@@ -109,7 +109,7 @@ impl GarbageEstimate {
                 continue;
             }
             self.changes += 1;
-            let step = if self.changes <= EXACT_CHANGES {
+            let step = if self.changes <= CHANGES_BEFORE_SAMPLING {
                 1
             } else {
                 SAMPLE_STEP
@@ -129,7 +129,7 @@ impl GarbageEstimate {
     }
 
     /// Counts a batch of `written` bytes that has been applied.
-    pub(super) fn add(&mut self, freed: Vec<(&[u8], u64)>, written: usize) {
+    pub(super) fn record_batch(&mut self, freed: Vec<(&[u8], u64)>, written: usize) {
         self.written_bytes += written as u64;
         for (key, bytes) in freed {
             self.add_dead_bytes(key, bytes);
@@ -137,7 +137,7 @@ impl GarbageEstimate {
     }
 
     fn add_dead_bytes(&mut self, key: &[u8], dead_bytes: u64) {
-        let prefix = key[..key.len() - store_key(key).len()].to_vec();
+        let prefix = key[..key.len() - engine_key_to_store_key(key).len()].to_vec();
         let span = self.by_prefix.entry(prefix).or_insert_with(|| GarbageSpan {
             first: key.to_vec(),
             last: key.to_vec(),

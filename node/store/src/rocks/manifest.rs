@@ -20,18 +20,18 @@ const HEADER_BYTES: usize = 7;
 const RECORD_FULL: u8 = 1;
 const RECORD_LAST: u8 = 4;
 /// The tag of an edit that removes a file. The level and the file number follow.
-const DELETED_FILE: u64 = 6;
+const TAG_DELETED_FILE: u64 = 6;
 const CRC_MASK_DELTA: u32 = 0xa282_ead8;
 
 /// Appends an edit for each file to the MANIFEST in `engine`. The next open makes the edits durable.
 pub(super) fn remove_tables(engine: &Path, files: &[LiveFile]) -> io::Result<()> {
     let path = engine.join(fs::read_to_string(engine.join("CURRENT"))?.trim_end());
     let mut log = fs::read(&path)?;
-    log.truncate(complete_bytes(&log));
+    log.truncate(intact_log_len(&log));
     for file in files {
         let mut body = vec![RECORD_FULL];
         for number in [
-            DELETED_FILE,
+            TAG_DELETED_FILE,
             file.level.unsigned_abs().into(),
             file_number(file),
         ] {
@@ -45,20 +45,20 @@ pub(super) fn remove_tables(engine: &Path, files: &[LiveFile]) -> io::Result<()>
 }
 
 /// Writes a MANIFEST that lists only the SSTable with this number and size, whatever its keys are.
-pub(super) fn create_for_table(engine: &Path, number: u64, bytes: u64) -> io::Result<()> {
-    const LOG_NUMBER: u64 = 2;
-    const NEXT_FILE_NUMBER: u64 = 3;
-    const LAST_SEQUENCE: u64 = 4;
-    const NEW_FILE: u64 = 100;
+pub(super) fn create_for_single_sstable(engine: &Path, number: u64, bytes: u64) -> io::Result<()> {
+    const TAG_LOG_NUMBER: u64 = 2;
+    const TAG_NEXT_FILE_NUMBER: u64 = 3;
+    const TAG_LAST_SEQUENCE: u64 = 4;
+    const TAG_NEW_FILE: u64 = 100;
     const SEQUENCE_MAX: u64 = 1 << 55;
     // A bound is its length, a key of one byte, its type, and seven bytes of sequence number.
     let bound = |key| [9, key, 1, 0, 0, 0, 0, 0, 0, 0];
     let level = 0;
     let fields: [&[u64]; 7] = [
-        &[LOG_NUMBER, 0],
-        &[NEXT_FILE_NUMBER, number + 1],
-        &[LAST_SEQUENCE, SEQUENCE_MAX],
-        &[NEW_FILE, level, number, bytes],
+        &[TAG_LOG_NUMBER, 0],
+        &[TAG_NEXT_FILE_NUMBER, number + 1],
+        &[TAG_LAST_SEQUENCE, SEQUENCE_MAX],
+        &[TAG_NEW_FILE, level, number, bytes],
         &bound(0),
         &bound(0x7f),
         &[0, SEQUENCE_MAX],
@@ -85,7 +85,7 @@ fn encode_record(body: &[u8]) -> Vec<u8> {
 }
 
 /// Returns the length of the log without an edit that a crash has left incomplete.
-fn complete_bytes(log: &[u8]) -> usize {
+fn intact_log_len(log: &[u8]) -> usize {
     let mut complete = 0;
     for (start, block) in (0..).step_by(BLOCK_BYTES).zip(log.chunks(BLOCK_BYTES)) {
         let mut end = 0;

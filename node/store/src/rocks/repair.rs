@@ -17,18 +17,18 @@ use rocksdb::{DB, LiveFile, WriteBatch};
 
 use super::{
     adapter::RocksAdapter,
+    corruption_tolerant_scan::{self, ScanItem},
     database::{COMMIT_COUNT_KEY, Database},
-    error_class::{ErrorClass, table_in_error},
+    error_class::{ErrorClass, sstable_named_in_error},
     manifest, settings,
-    tolerant_scan::{self, ScanItem},
 };
 use crate::{
-    directory::free_bytes,
+    data_directory::free_bytes,
     disk::{
-        adapter::{EngineView as _, Entries, Entry, ReadError},
         bad_sectors::BadSectors,
         block_loss,
-        key_layout::{KeyRange, SEQUENCE_KEY, engine_key},
+        engine_adapter::{EngineView as _, Entries, Entry, ReadError},
+        key_layout::{KeyRange, LAST_COMMIT_NUMBER_KEY, engine_key},
         maintenance::RepairError,
         writer::{SharedWriter, Writer},
     },
@@ -41,7 +41,7 @@ const BATCH_BYTES: usize = 1 << 20;
 /// 0 may have superseded nearly any row, and it is then better to rebuild the node.
 const INVALIDATED_TABLES_MAX: u64 = 32;
 /// A long repair logs its progress after every so many rows.
-const PROGRESS_ROWS: u64 = 5_000_000;
+const ROWS_PER_PROGRESS_LOG: u64 = 5_000_000;
 
 /// Repairs the SSTable that `error` names, and any others that turn out to be corrupt. Afterwards, the
 /// database is writable again. Returns whether a file was corrupt.
@@ -60,8 +60,11 @@ pub(super) fn repair(
     if matches!(rocks.database(), Database::Closed) {
         rocks.reopen_read_only()?;
     }
-    let is_confirmed = repair.add_file(error)?;
-    if table_in_error(error).is_some() && !is_confirmed && rocks.check_background_error().is_ok() {
+    let is_confirmed = repair.add_corrupt_file(error)?;
+    if sstable_named_in_error(error).is_some()
+        && !is_confirmed
+        && rocks.check_background_error().is_ok()
+    {
         return Ok(false);
     }
     let needed: u64 = repair
@@ -75,9 +78,11 @@ pub(super) fn repair(
     tracing::warn!(error, "repairing the store; its writes wait meanwhile");
     let mut writer = writer.lock();
     rocks.queue.check_running()?;
-    let outcome = rocks.stalls.measure(|| repair.run(&mut writer, error));
+    let outcome = rocks
+        .stalls
+        .time_write_stall(|| repair.run(&mut writer, error));
     // A draft that is left over only wastes space until the next repair or start.
-    let _ = writer.directory.remove_drafts();
+    let _ = writer.directory.remove_repair_staging();
     if outcome.is_err() {
         // Reopen so that deletes can free space for the next attempt, which will report any error here.
         let _ = rocks.reopen();
@@ -113,18 +118,18 @@ impl Repair<'_> {
         names.extend(
             self.rocks
                 .database()
-                .incomplete_tables()?
+                .missing_or_truncated_sstables()?
                 .into_iter()
                 .map(|file| file.name),
         );
-        self.corrupt_files = self.rocks.database().tables()?;
+        self.corrupt_files = self.rocks.database().live_sstables()?;
         self.corrupt_files.retain(|file| names.contains(&file.name));
-        let mut must_search =
-            table_in_error(error).is_none() && !self.add_files_that_fail_with(error, writer)?;
+        let mut must_search = sstable_named_in_error(error).is_none()
+            && !self.add_files_that_fail_with(error, writer)?;
         loop {
             match self.attempt(writer, mem::take(&mut must_search)) {
                 Ok(()) => return Ok(()),
-                Err(AttemptError::Read(error)) if self.add_file(&error.to_string())? => {}
+                Err(AttemptError::Read(error)) if self.add_corrupt_file(&error.to_string())? => {}
                 Err(AttemptError::Read(ReadError::Corrupt(error)))
                     if self.add_files_that_fail_with(&error, writer)? => {}
                 Err(AttemptError::Read(error)) => return Err(error.into()),
@@ -142,20 +147,21 @@ impl Repair<'_> {
                 .try_for_each(|entry| entry.map(drop))?;
         }
         if !self.corrupt_files.is_empty() {
-            let (changes, lost_ranges) = self.write_draft(writer)?;
-            self.install(writer, &changes, lost_ranges)?;
+            let (changes, lost_ranges) = self.write_repaired_copy(writer)?;
+            self.install_repaired_copy(writer, &changes, lost_ranges)?;
         }
         Ok(self.rocks.reopen()?)
     }
 
     /// Adds the SSTable that `error` names. Returns false if the error reveals no further corruption.
-    fn add_file(&mut self, error: &str) -> Result<bool, RepairError> {
-        let mut tables = self.rocks.database().tables()?.into_iter();
-        let Some(file) = tables.find(|file| Some(&file.name[..]) == table_in_error(error)) else {
+    fn add_corrupt_file(&mut self, error: &str) -> Result<bool, RepairError> {
+        let mut tables = self.rocks.database().live_sstables()?.into_iter();
+        let Some(file) = tables.find(|file| Some(&file.name[..]) == sstable_named_in_error(error))
+        else {
             return Ok(false);
         };
-        let is_known = self.has_file(&file.name);
-        match ErrorClass::of(error) {
+        let is_known = self.is_known_corrupt_file(&file.name);
+        match ErrorClass::from_message(error) {
             ErrorClass::Corrupt if !is_known => {}
             ErrorClass::BadSector if !self.has_bad_sectors(&file.name) => {
                 let Some(found) =
@@ -181,10 +187,10 @@ impl Repair<'_> {
         error: &str,
         writer: &Writer,
     ) -> Result<bool, RepairError> {
-        writer.directory.remove_drafts()?;
-        let scratch = Database::open(&writer.directory.drafts_path(), self.rocks.options)?;
+        writer.directory.remove_repair_staging()?;
+        let scratch = Database::open(&writer.directory.repair_staging_path(), self.rocks.options)?;
         let count_before = self.corrupt_files.len();
-        for file in self.rocks.database().tables()? {
+        for file in self.rocks.database().live_sstables()? {
             // Ingestion is the only API that opens a single file. Intact files fail with a different error.
             let opened = scratch
                 .db()?
@@ -193,7 +199,7 @@ impl Repair<'_> {
                 && error.contains(&found)
             {
                 self.errors_without_file.push(found);
-                if !self.has_file(&file.name) {
+                if !self.is_known_corrupt_file(&file.name) {
                     self.corrupt_files.push(file);
                 }
             }
@@ -207,15 +213,18 @@ impl Repair<'_> {
             .any(|found| found.file.ends_with(name))
     }
 
-    fn has_file(&self, name: &str) -> bool {
+    fn is_known_corrupt_file(&self, name: &str) -> bool {
         self.corrupt_files.iter().any(|file| file.name == name)
     }
 
     /// Passes `error` on, unless it means that a block of the corrupt files is unreadable.
     fn ignore_known_loss(&self, error: ReadError) -> Result<(), ReadError> {
         let message = error.to_string();
-        let is_loss = match (ErrorClass::of(&message), table_in_error(&message)) {
-            (ErrorClass::Corrupt, Some(name)) => self.has_file(name),
+        let is_loss = match (
+            ErrorClass::from_message(&message),
+            sstable_named_in_error(&message),
+        ) {
+            (ErrorClass::Corrupt, Some(name)) => self.is_known_corrupt_file(name),
             (ErrorClass::Corrupt, None) => self.errors_without_file.contains(&message),
             (ErrorClass::BadSector, Some(name)) => self.has_bad_sectors(name),
             _ => false,
@@ -224,7 +233,7 @@ impl Repair<'_> {
     }
 
     /// Returns the key ranges of the corrupt files, in ascending order and without overlaps.
-    fn key_ranges(&self) -> Vec<KeyRange> {
+    fn corrupt_key_ranges(&self) -> Vec<KeyRange> {
         let range_of = |file: &LiveFile| {
             let last = file.end_key.as_deref().unwrap_or(&[u8::MAX]);
             file.start_key.clone().unwrap_or_default()..successor(last).into()
@@ -245,38 +254,42 @@ impl Repair<'_> {
 
     /// Writes a complete and durable draft. Returns the writes that record the loss, and the number of lost
     /// key ranges.
-    fn write_draft(&self, writer: &Writer) -> Result<(Vec<Write>, usize), AttemptError> {
-        let path = writer.directory.drafts_path();
+    fn write_repaired_copy(&self, writer: &Writer) -> Result<(Vec<Write>, usize), AttemptError> {
+        let path = writer.directory.repair_staging_path();
         let linked = writer
             .directory
-            .remove_drafts()
-            .and_then(|()| self.link_files(&path));
+            .remove_repair_staging()
+            .and_then(|()| self.link_intact_files(&path));
         linked.map_err(RepairError::from)?;
         let corrupt = self.rocks.database();
-        let database = self.open_draft(&path)?;
-        let mut draft = DraftWriter {
+        let database = self.open_repaired_copy(&path)?;
+        let mut draft = RepairedCopyWriter {
             database: &database,
             batch: WriteBatch::new(),
             invalidated_bytes: 0,
         };
         // Create all iterators before writing, so that they do not see the rows added to the quarantine.
         let with_rows = |range: KeyRange| (range.clone(), database.range(range, false));
-        let ranges: Vec<_> = self.key_ranges().into_iter().map(with_rows).collect();
+        let ranges: Vec<_> = self
+            .corrupt_key_ranges()
+            .into_iter()
+            .map(with_rows)
+            .collect();
         let mut blocks = Vec::new();
         for (range, remaining) in ranges {
-            self.copy_differences(&corrupt, range, remaining, &mut draft, &mut blocks)?;
+            self.copy_readable_rows(&corrupt, range, remaining, &mut draft, &mut blocks)?;
         }
         let adjacent = blocks.chunk_by(|first, second| first.end == second.start);
         let lost: Vec<_> = adjacent
             .map(|run| run[0].start.clone()..run[run.len() - 1].end.clone())
             .collect();
         draft.write_batch()?;
-        let changes = block_loss::writes_for_loss(writer, &corrupt, &database, &lost)?;
-        self.check_unchanged(&corrupt, blocks)?;
+        let changes = block_loss::writes_recording_loss(writer, &corrupt, &database, &lost)?;
+        self.check_still_unreadable(&corrupt, blocks)?;
         draft.apply(&changes)?;
-        for key in [&SEQUENCE_KEY[..], &COMMIT_COUNT_KEY] {
+        for key in [&LAST_COMMIT_NUMBER_KEY[..], &COMMIT_COUNT_KEY] {
             if lost.iter().any(|range| range.contains(&key.to_vec())) {
-                draft.set(key, Some(&self.rocks.sequence().to_le_bytes()))?;
+                draft.put_or_delete(key, Some(&self.rocks.last_commit_number().to_le_bytes()))?;
             }
         }
         draft.finish()?;
@@ -284,7 +297,7 @@ impl Repair<'_> {
     }
 
     /// Fills the folder `draft` with a database that lacks the corrupt files.
-    fn link_files(&self, draft: &Path) -> std::io::Result<()> {
+    fn link_intact_files(&self, draft: &Path) -> std::io::Result<()> {
         fs::create_dir(draft)?;
         for entry in fs::read_dir(&self.rocks.engine_dir)? {
             let entry = entry?;
@@ -303,7 +316,7 @@ impl Repair<'_> {
         manifest::remove_tables(draft, &self.corrupt_files)
     }
 
-    fn open_draft(&self, path: &Path) -> Result<Database, ReadError> {
+    fn open_repaired_copy(&self, path: &Path) -> Result<Database, ReadError> {
         let mut settings = settings::db_options(self.rocks.options)?;
         settings.create_if_missing(false);
         settings.set_disable_auto_compactions(true);
@@ -312,12 +325,12 @@ impl Repair<'_> {
 
     /// Makes the draft equal to the corrupt database in `range`, and adds the unreadable parts to `lost`.
     /// `remaining` has the rows that the draft has there without the corrupt files.
-    fn copy_differences(
+    fn copy_readable_rows(
         &self,
         corrupt: &Database,
         range: KeyRange,
         remaining: Entries<'_>,
-        draft: &mut DraftWriter<'_>,
+        draft: &mut RepairedCopyWriter<'_>,
         lost: &mut Vec<KeyRange>,
     ) -> Result<(), AttemptError> {
         let mut remaining = remaining.peekable();
@@ -326,53 +339,56 @@ impl Repair<'_> {
                 .next_if(|entry| !entry.as_ref().is_ok_and(|(key, _)| &key[..] >= end))
                 .transpose()
         };
-        for (rows, part) in (1..u64::MAX).zip(tolerant_scan::scan_items(corrupt, range.clone())) {
+        for (rows, part) in
+            (1..u64::MAX).zip(corruption_tolerant_scan::scan_items(corrupt, range.clone()))
+        {
             self.rocks.queue.check_running()?;
-            if rows.is_multiple_of(PROGRESS_ROWS) {
+            if rows.is_multiple_of(ROWS_PER_PROGRESS_LOG) {
                 tracing::info!(rows, "still repairing the store");
             }
             match part {
                 ScanItem::Row((key, value)) => {
                     while let Some((deleted, _)) = next_before(&key)? {
-                        draft.set(&deleted, None)?;
+                        draft.put_or_delete(&deleted, None)?;
                     }
                     if next_before(&successor(&key))?.is_none_or(|(_, other)| other != value) {
-                        draft.set(&key, Some(&value))?;
+                        draft.put_or_delete(&key, Some(&value))?;
                     }
                 }
                 ScanItem::Unreadable(block, error) => {
                     self.ignore_known_loss(error)?;
                     while let Some(row) = next_before(&block.end)? {
-                        self.keep_if_current(corrupt, &row, draft)?;
+                        self.keep_or_invalidate_row(corrupt, &row, draft)?;
                     }
                     lost.push(block);
                 }
             }
         }
         while let Some((deleted, _)) = next_before(&range.end)? {
-            draft.set(&deleted, None)?;
+            draft.put_or_delete(&deleted, None)?;
         }
         Ok(())
     }
 
     /// Keeps or invalidates another file's row in the key range of a corrupt block. A lookup avoids the
     /// block if the row is newer, or if the Bloom filter shows that the block lacks the key.
-    fn keep_if_current(
+    fn keep_or_invalidate_row(
         &self,
         corrupt: &Database,
         (key, value): &Entry,
-        draft: &mut DraftWriter<'_>,
+        draft: &mut RepairedCopyWriter<'_>,
     ) -> Result<(), AttemptError> {
         match corrupt.get(key) {
             Ok(current) if current.as_ref() == Some(value) => {}
-            Ok(current) => draft.set(key, current.as_deref())?,
+            Ok(current) => draft.put_or_delete(key, current.as_deref())?,
             Err(error) => {
                 self.ignore_known_loss(error)?;
                 let changes = block_loss::invalidate_row(draft.database, key, value);
-                draft.invalidated_bytes += changes.iter().map(Write::bytes).sum::<usize>() as u64;
+                draft.invalidated_bytes +=
+                    changes.iter().map(Write::size_bytes).sum::<usize>() as u64;
                 if draft.invalidated_bytes > INVALIDATED_TABLES_MAX * self.rocks.options.table_bytes
                 {
-                    self.check_unchanged(corrupt, Vec::new())?;
+                    self.check_still_unreadable(corrupt, Vec::new())?;
                     let reason =
                         "an unreadable SSTable may have superseded a large part of the store";
                     return Err(RepairError::Unrepairable(reason.to_owned()).into());
@@ -384,7 +400,7 @@ impl Repair<'_> {
     }
 
     /// Checks that no block has failed only because of a transient error.
-    fn check_unchanged(
+    fn check_still_unreadable(
         &self,
         corrupt: &Database,
         blocks: Vec<KeyRange>,
@@ -392,18 +408,18 @@ impl Repair<'_> {
         let transient = || RepairError::Io("the disk fails intermittently".to_owned());
         for block in blocks {
             self.ignore_known_loss(
-                tolerant_scan::seek_error(corrupt, block).ok_or_else(transient)?,
+                corruption_tolerant_scan::seek_error(corrupt, block).ok_or_else(transient)?,
             )?;
         }
         let checked = self
             .bad_sectors
             .iter()
-            .try_for_each(BadSectors::check_unchanged);
+            .try_for_each(BadSectors::check_still_unreadable);
         Ok(checked.map_err(RepairError::from)?)
     }
 
     /// Replaces the database by the draft, which has recorded the loss with `changes`.
-    fn install(
+    fn install_repaired_copy(
         &mut self,
         writer: &mut Writer,
         changes: &[Write],
@@ -412,17 +428,17 @@ impl Repair<'_> {
         let mut saved = Vec::new();
         for file in mem::take(&mut self.corrupt_files) {
             let path = self.rocks.engine_dir.join(file.name);
-            saved.push((writer.directory.keep_corrupt_table(&path)?, path));
+            saved.push((writer.directory.preserve_corrupt_sstable(&path)?, path));
         }
         self.rocks.close_database();
-        let replaced = writer.directory.replace_engine_by_draft();
+        let replaced = writer.directory.install_repaired_engine();
         // After an error it is unknown which database is in place, so the store fails until it is restarted.
-        replaced.map_err(|error| self.rocks.queue.fail("a repair", &error))?;
+        replaced.map_err(|error| self.rocks.queue.mark_store_failed("a repair", &error))?;
         self.bad_sectors.clear();
         self.has_installed = true;
         // Publish the lost ranges before reopening, or a read could report a lost key as absent.
         writer.on_loss_recorded(changes);
-        writer.save_meta()?;
+        writer.save_metadata_backup()?;
         for (saved, path) in saved {
             block_loss::log_repair(&path, &saved, lost_ranges);
         }
@@ -431,14 +447,14 @@ impl Repair<'_> {
 }
 
 /// Writes to the draft. It needs no WAL, because an unfinished draft is discarded.
-struct DraftWriter<'a> {
+struct RepairedCopyWriter<'a> {
     database: &'a Database,
     batch: WriteBatch,
     invalidated_bytes: u64,
 }
 
-impl DraftWriter<'_> {
-    fn set(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<(), ReadError> {
+impl RepairedCopyWriter<'_> {
+    fn put_or_delete(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<(), ReadError> {
         match value {
             Some(value) => self.batch.put(key, value),
             None => self.batch.delete(key),
@@ -458,8 +474,10 @@ impl DraftWriter<'_> {
 
     fn apply(&mut self, changes: &[Write]) -> Result<(), ReadError> {
         changes.iter().try_for_each(|write| match write {
-            Write::Put { table, key, value } => self.set(&engine_key(*table, key), Some(value)),
-            Write::Delete { table, key } => self.set(&engine_key(*table, key), None),
+            Write::Put { table, key, value } => {
+                self.put_or_delete(&engine_key(*table, key), Some(value))
+            }
+            Write::Delete { table, key } => self.put_or_delete(&engine_key(*table, key), None),
         })
     }
 
@@ -473,7 +491,7 @@ impl From<ReadError> for RepairError {
     fn from(error: ReadError) -> Self {
         match error {
             ReadError::Corrupt(reason) => Self::Unrepairable(reason),
-            ReadError::Io(reason) if ErrorClass::of(&reason) == ErrorClass::NoSpace => {
+            ReadError::Io(reason) if ErrorClass::from_message(&reason) == ErrorClass::NoSpace => {
                 Self::NoSpace
             }
             ReadError::Io(reason) => Self::Io(reason),

@@ -16,12 +16,12 @@ use rocksdb::{DB, InfoLogger, LogLevel, Options};
 use tempfile::TempDir;
 
 use super::{
+    corruption_tolerant_scan::{ScanItem, scan_items},
     database::Database,
     manifest,
-    tolerant_scan::{ScanItem, scan_items},
 };
 use crate::{
-    disk::adapter::EngineView as _,
+    disk::engine_adapter::EngineView as _,
     salvage::source::{FileErrors, SalvageSource, SalvagedEntry, files_with_extensions},
 };
 
@@ -30,7 +30,7 @@ const OPEN_FILES_MAX: i32 = 256;
 pub(crate) fn open(engine: &Path, errors: &FileErrors) -> io::Result<Vec<Box<dyn SalvageSource>>> {
     let options = options(engine, errors)?;
     // Only the MANIFEST can tell that an SSTable is missing.
-    let original = link_all(engine, &files_with_extensions(engine, &["sst", ""])?)?;
+    let original = symlink_into_temp_dir(engine, &files_with_extensions(engine, &["sst", ""])?)?;
     if let Err(error) = DB::open_for_read_only(&options, original.path(), false) {
         let named = error.as_ref().split([' ', ':', ',']).map(Path::new);
         let tables = named.filter(|path| path.extension() == Some("sst".as_ref()));
@@ -38,11 +38,11 @@ pub(crate) fn open(engine: &Path, errors: &FileErrors) -> io::Result<Vec<Box<dyn
             .map(|path| engine.join(file_name(path)))
             .filter(|file| !file.exists())
         {
-            errors.add(&file, "it is missing".into());
+            errors.record_file_error(&file, "it is missing".into());
         }
     }
 
-    let links = link_all(engine, &files_with_extensions(engine, &["sst", "log"])?)?;
+    let links = symlink_into_temp_dir(engine, &files_with_extensions(engine, &["sst", "log"])?)?;
     DB::repair(&options, links.path()).map_err(io::Error::other)?;
     let rejected = files_with_extensions(&links.path().join("lost"), &["sst"])?;
     let open = |links: TempDir, origin: &Path| -> io::Result<Box<dyn SalvageSource>> {
@@ -56,15 +56,17 @@ pub(crate) fn open(engine: &Path, errors: &FileErrors) -> io::Result<Vec<Box<dyn
     };
     let mut sources = vec![open(links, engine)?];
     for file in rejected.iter().map(|link| engine.join(file_name(link))) {
-        match link_as_database(engine, &file).and_then(|links| open(links, &file)) {
+        match wrap_sstable_as_database(engine, &file).and_then(|links| open(links, &file)) {
             Ok(source) => {
-                errors.add(
+                errors.record_file_error(
                     &file,
                     "it is corrupt, and was read as far as possible".into(),
                 );
                 sources.push(source);
             }
-            Err(error) => errors.add(&file, format!("none of it can be read ({error})")),
+            Err(error) => {
+                errors.record_file_error(&file, format!("none of it can be read ({error})"))
+            }
         }
     }
     Ok(sources)
@@ -82,7 +84,7 @@ fn options(engine: &Path, errors: &FileErrors) -> io::Result<Options> {
             if let Some((_, rest)) = text.split_once("Log #")
                 && let Some((number, reason)) = rest.split_once(": ")
             {
-                errors.add(
+                errors.record_file_error(
                     &engine.join(format!("{number:0>6}.log")),
                     reason.trim_end().into(),
                 );
@@ -97,7 +99,7 @@ fn file_name(path: &Path) -> &OsStr {
 }
 
 /// Creates a temporary directory that only its owner can read, because it will hold the contents of the logs.
-fn link_all(engine: &Path, files: &[PathBuf]) -> io::Result<TempDir> {
+fn symlink_into_temp_dir(engine: &Path, files: &[PathBuf]) -> io::Result<TempDir> {
     let private = fs::Permissions::from_mode(0o700);
     let mut builder = tempfile::Builder::new();
     builder.prefix("quorate-salvage").permissions(private);
@@ -112,10 +114,10 @@ fn link_all(engine: &Path, files: &[PathBuf]) -> io::Result<TempDir> {
 }
 
 /// Creates a database that consists of one SSTable. RocksDB's C API has no reader for single files.
-fn link_as_database(engine: &Path, file: &Path) -> io::Result<TempDir> {
-    let (links, number) = (link_all(engine, &[])?, 2);
+fn wrap_sstable_as_database(engine: &Path, file: &Path) -> io::Result<TempDir> {
+    let (links, number) = (symlink_into_temp_dir(engine, &[])?, 2);
     symlink(file, links.path().join(format!("{number:06}.sst")))?;
-    manifest::create_for_table(links.path(), number, file.metadata()?.len())?;
+    manifest::create_for_single_sstable(links.path(), number, file.metadata()?.len())?;
     Ok(links)
 }
 
@@ -138,7 +140,8 @@ impl SalvageSource for SymlinkedDb {
                 value: Some(value),
             }),
             ScanItem::Unreadable(_, error) => {
-                self.errors.add(&self.origin, error.to_string());
+                self.errors
+                    .record_file_error(&self.origin, error.to_string());
                 None
             }
         }))

@@ -13,7 +13,7 @@ use std::{
 use bytes::Bytes;
 use quorate_core::{
     model::key::successor,
-    storage::{BucketId, DATA_LOSS_KEY, RecordKey, Table, Write},
+    storage::{BucketId, DATA_LOSS_MARKER_KEY, RecordKey, Table, Write},
 };
 use rand::Rng as _;
 use rand_pcg::Pcg64Mcg;
@@ -22,9 +22,9 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::{
-    DiskEngine, Engine as _, EngineKind, OpenReport, Persist, ScanBounds,
+    DiskEngine, Engine as _, EngineKind, OpenReport, ScanBounds, SyncMode,
     conformance::support::{BlockKind, LsmLevel, compact, find_bytes, wait_until},
-    directory::corruption_report_path,
+    data_directory::corruption_report_path,
     options::MIB,
 };
 
@@ -84,7 +84,7 @@ fn set(
         }
     };
     engine
-        .commit(&numbers.map(write).collect::<Vec<_>>(), Persist::Now)
+        .commit(&numbers.map(write).collect::<Vec<_>>(), SyncMode::Now)
         .unwrap();
 }
 
@@ -102,7 +102,7 @@ fn populated_dir() -> TempDir {
             drop(engine);
             engine = start(&dir).0;
         } else if first % 50 == 0 {
-            adapter(&engine).db().unwrap().flush().unwrap();
+            adapter(&engine).writable_db().unwrap().flush().unwrap();
         }
         put(&mut engine, first..first + 10);
     }
@@ -169,7 +169,7 @@ fn corrupt(dir: &TempDir, value: &[u8]) {
 
 /// Moves the memtable into SSTables at `level`. The last level must be large enough to have one above it.
 pub(crate) fn flush_to(engine: &DiskEngine, level: LsmLevel) {
-    let db = adapter(engine).db().unwrap();
+    let db = adapter(engine).writable_db().unwrap();
     db.flush().unwrap();
     match level {
         LsmLevel::First => {}
@@ -211,7 +211,11 @@ fn reopen_and_check(dir: &TempDir, scenario: &str) -> OpenReport {
                 opened.lost_writes.is_some() && found.is_none_or(|found| found == "outdated"),
                 "{scenario}: {number}"
             ),
-            Err(_) => assert_ne!(engine.reader.gaps(), [], "{scenario}: {number}"),
+            Err(_) => assert_ne!(
+                engine.reader.lost_token_ranges(),
+                [],
+                "{scenario}: {number}"
+            ),
         }
     }
     drop(engine);
@@ -219,9 +223,9 @@ fn reopen_and_check(dir: &TempDir, scenario: &str) -> OpenReport {
     assert_eq!(again.lost_writes, opened.lost_writes, "{scenario}");
     let clear_loss = Write::Delete {
         table: Table::Meta,
-        key: DATA_LOSS_KEY.into(),
+        key: DATA_LOSS_MARKER_KEY.into(),
     };
-    engine.commit(&[clear_loss], Persist::Now).unwrap();
+    engine.commit(&[clear_loss], SyncMode::Now).unwrap();
     drop(engine);
     assert_eq!(start(dir).1.lost_writes, None, "{scenario}");
     opened
@@ -282,7 +286,7 @@ fn truncated_manifest_is_detected_despite_intact_last_commit() {
 
 #[test]
 fn lost_wal_tail_is_reported_only_if_synced() {
-    for persist in [Persist::Now, Persist::Later] {
+    for persist in [SyncMode::Now, SyncMode::Later] {
         let dir = populated_dir();
         let (mut engine, _) = start(&dir);
         let write = Write::Delete {
@@ -297,7 +301,7 @@ fn lost_wal_tail_is_reported_only_if_synced() {
         let opened = reopen_and_check(&dir, "a torn batch");
         assert_eq!(
             (opened.lost_writes.is_some(), opened.quarantined),
-            (persist == Persist::Now, None)
+            (persist == SyncMode::Now, None)
         );
     }
 }
@@ -306,14 +310,14 @@ fn lost_wal_tail_is_reported_only_if_synced() {
 fn crash_with_multiple_wals_keeps_prefix_of_commits() {
     for is_power_cut in [false, true] {
         let (dir, mut engine) = new_engine(options());
-        let db = adapter(&engine).db().unwrap();
+        let db = adapter(&engine).writable_db().unwrap();
         db.disable_file_deletions().unwrap();
         let manifest = files(&dir, "MANIFEST").pop().unwrap();
         let before_flushes = fs::read(&manifest).unwrap();
         put(&mut engine, 0..KEYS);
         let synced = usize::try_from(file_bytes(&dir, ".log")).unwrap();
         for _ in 0..3 {
-            engine.commit(&[], Persist::Later).unwrap();
+            engine.commit(&[], SyncMode::Later).unwrap();
             if !is_power_cut {
                 // Each WAL then ends with an empty batch.
                 engine.flush().unwrap();
@@ -339,7 +343,7 @@ fn flush_syncs_wal() {
     let rocks = adapter(&engine);
     let has_syncs = |count: u32| {
         let text = rocks
-            .db()
+            .writable_db()
             .unwrap()
             .property_value("rocksdb.dbstats")
             .unwrap()
@@ -348,11 +352,11 @@ fn flush_syncs_wal() {
             line.starts_with("Cumulative WAL") && line.contains(&format!(" {count} syncs"))
         })
     };
-    engine.commit(&[], Persist::Later).unwrap();
+    engine.commit(&[], SyncMode::Later).unwrap();
     assert!(has_syncs(0));
     engine.flush().unwrap();
     assert!(has_syncs(1));
-    engine.commit(&[], Persist::Now).unwrap();
+    engine.commit(&[], SyncMode::Now).unwrap();
     assert!(has_syncs(2));
 }
 
@@ -368,7 +372,10 @@ fn scan_stops_at_corrupt_block() {
         corrupt(&dir, &value(75));
         let (engine, _) = start(&dir);
         // Prevent the repair.
-        engine.reader.queue().update(|state| state.stop = true);
+        engine
+            .reader
+            .maintenance_queue()
+            .update_and_notify(|state| state.stop = true);
         let mut bounds = ScanBounds {
             reverse,
             only_bucket: only,
@@ -396,11 +403,13 @@ fn idle_store_repairs_corruption_found_by_compaction() {
     let (mut engine, _) = start(&dir);
     let trigger = [("level0_file_num_compaction_trigger", "2")];
     adapter(&engine)
-        .db()
+        .writable_db()
         .unwrap()
         .set_options(&trigger)
         .unwrap();
-    wait_until("there is a gap", || !engine.reader.gaps().is_empty());
+    wait_until("there is a gap", || {
+        !engine.reader.lost_token_ranges().is_empty()
+    });
     put(&mut engine, 0..1);
     drop(engine);
     assert_eq!(reopen_and_check(&dir, "repaired").lost_writes, None);
@@ -423,7 +432,10 @@ fn last_level_repair_keeps_other_sstables() {
     let (mut before, bytes) = (files(&dir, ".sst"), file_bytes(&dir, ".sst"));
     edit(&before.remove(10), |bytes| bytes.truncate(100));
     let (engine, opened) = start(&dir);
-    assert_eq!((opened.lost_writes, engine.reader.gaps().len()), (None, 1));
+    assert_eq!(
+        (opened.lost_writes, engine.reader.lost_token_ranges().len()),
+        (None, 1)
+    );
     assert!(before.iter().all(|file| file.exists()) && file_bytes(&dir, ".sst") < bytes);
     let lost = (0..2_000)
         .filter(|number| engine.get(Table::Objects, &key(*number)) != Ok(Some(value(*number))));
@@ -495,7 +507,7 @@ fn scan_over_deletion_markers_triggers_their_compaction() {
     let passes_few = || {
         let mut options = ReadOptions::default();
         options.set_max_skippable_internal_keys(100);
-        let db = rocks.db().unwrap();
+        let db = rocks.writable_db().unwrap();
         let mut cursor = db.raw_iterator_opt(options);
         cursor.seek([Table::Objects as u8]);
         cursor.status().is_ok()
@@ -509,7 +521,7 @@ fn scan_over_deletion_markers_triggers_their_compaction() {
         []
     );
     // The scan has asked for a flush, which the next commit schedules.
-    engine.commit(&[], Persist::Later).unwrap();
+    engine.commit(&[], SyncMode::Later).unwrap();
     wait_until("the markers are gone", passes_few);
 }
 
@@ -521,7 +533,7 @@ fn write_stall_delays_commits_and_is_counted() {
     });
     // Any backlog stops writes.
     adapter(&engine)
-        .db()
+        .writable_db()
         .unwrap()
         .set_options(&[("hard_pending_compaction_bytes_limit", "1")])
         .unwrap();
@@ -586,7 +598,7 @@ fn transient_error_loses_no_data() {
         fs::write(corruption_report_path(dir.path()), &error).unwrap();
         assert_eq!(reopen_and_check(&dir, &error).lost_writes, None);
         assert!(!DiskEngine::is_marked_corrupt(dir.path()));
-        assert_eq!(start(&dir).0.reader.gaps(), []);
+        assert_eq!(start(&dir).0.reader.lost_token_ranges(), []);
     }
 }
 

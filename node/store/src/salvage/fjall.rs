@@ -17,7 +17,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::source::{FileErrors, SalvageSource, SalvagedEntry, files_with_extensions};
 
 /// The last bytes of every batch in a journal.
-const TRAILER: &[u8] = b"FJL\x03";
+const JOURNAL_BATCH_TRAILER: &[u8] = b"FJL\x03";
 const CACHE_BYTES: u64 = 32 << 20;
 const OPEN_FILES_MAX: usize = 256;
 
@@ -53,7 +53,7 @@ pub(super) fn open(engine: &Path, errors: &FileErrors) -> io::Result<Vec<Box<dyn
                 continue;
             }
         }
-        errors.add(
+        errors.record_file_error(
             &path,
             "it is corrupt or truncated, and was read as far as possible".into(),
         );
@@ -71,11 +71,11 @@ pub(super) fn open(engine: &Path, errors: &FileErrors) -> io::Result<Vec<Box<dyn
     for path in files_with_extensions(engine, &["jnl"])? {
         match fs::read(&path).map(|journal| read_journal(&journal, &mut buffered)) {
             Ok(0) => {}
-            Ok(count) => errors.add(
+            Ok(count) => errors.record_file_error(
                 &path,
                 format!("{count} corrupt or incomplete batches were skipped"),
             ),
-            Err(error) => errors.add(&path, error.to_string()),
+            Err(error) => errors.record_file_error(&path, error.to_string()),
         }
     }
     sources.push(Box::new(buffered));
@@ -99,7 +99,8 @@ impl SalvageSource for TableFile {
         let steps = file.metadata.item_count + file.metadata.data_block_count;
         let entries = file.range(Slice::new(&[table])..).zip(0..steps);
         Box::new(entries.filter_map(|(entry, _)| {
-            let entry = entry.inspect_err(|error| errors.add(&file.path, error.to_string()));
+            let entry =
+                entry.inspect_err(|error| errors.record_file_error(&file.path, error.to_string()));
             entry.ok().map(to_entry)
         }))
     }
@@ -164,9 +165,9 @@ fn read_journal(mut journal: &[u8], buffered: &mut BufferedEntries) -> usize {
         } else {
             skipped += 1;
             let end = journal
-                .windows(TRAILER.len())
-                .position(|bytes| bytes == TRAILER);
-            journal = end.map_or(&[], |at| &journal[at + TRAILER.len()..]);
+                .windows(JOURNAL_BATCH_TRAILER.len())
+                .position(|bytes| bytes == JOURNAL_BATCH_TRAILER);
+            journal = end.map_or(&[], |at| &journal[at + JOURNAL_BATCH_TRAILER.len()..]);
         }
     }
     skipped
@@ -174,15 +175,15 @@ fn read_journal(mut journal: &[u8], buffered: &mut BufferedEntries) -> usize {
 
 /// Returns the entries of the first batch and the bytes after it, unless that batch is corrupt.
 fn read_batch(journal: &[u8]) -> Option<(Vec<SalvagedEntry>, &[u8])> {
-    const START: &[u8] = &[1];
-    const ITEM: &[u8] = &[2];
-    const END: &[u8] = &[3];
-    let mut rest = journal.strip_prefix(START)?;
+    const TAG_START: &[u8] = &[1];
+    const TAG_ITEM: &[u8] = &[2];
+    const TAG_END: &[u8] = &[3];
+    let mut rest = journal.strip_prefix(TAG_START)?;
     let (count, sequence) = (rest.try_get_u32_le().ok()?, rest.try_get_u64_le().ok()?);
     let body = rest;
     let mut items = Vec::new();
     for _ in 0..count {
-        rest = rest.strip_prefix(ITEM)?;
+        rest = rest.strip_prefix(TAG_ITEM)?;
         let mut header = rest.split_off(..20)?;
         let (is_deleted, is_compressed) = (header.get_u8() != 0, header.get_u8() != 0);
         let _keyspace = header.get_u64_le();
@@ -193,9 +194,9 @@ fn read_batch(journal: &[u8]) -> Option<(Vec<SalvagedEntry>, &[u8])> {
     }
     let checksum = xxh3_64(&body[..body.len() - rest.len()]).to_le_bytes();
     let rest = rest
-        .strip_prefix(END)?
+        .strip_prefix(TAG_END)?
         .strip_prefix(&checksum)?
-        .strip_prefix(TRAILER)?;
+        .strip_prefix(JOURNAL_BATCH_TRAILER)?;
     let entries = items
         .into_iter()
         .map(|(key, value, is_deleted, full_bytes)| {

@@ -33,12 +33,12 @@ pub(crate) trait SalvageSource {
 pub(crate) struct FileErrors(Arc<Mutex<BTreeMap<String, String>>>);
 
 impl FileErrors {
-    pub(crate) fn add(&self, file: &Path, reason: String) {
+    pub(crate) fn record_file_error(&self, file: &Path, reason: String) {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         all.entry(file.display().to_string()).or_insert(reason);
     }
 
-    pub(crate) fn all(&self) -> BTreeMap<String, String> {
+    pub(crate) fn errors_by_file(&self) -> BTreeMap<String, String> {
         self.0
             .lock()
             .unwrap_or_else(PoisonError::into_inner)

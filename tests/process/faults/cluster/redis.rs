@@ -174,7 +174,9 @@ fn unread_replies_cannot_exhaust_memory() {
     let mut clients = Vec::new();
     for _ in 0..CLIENTS {
         let mut client = RedisClient::open(&dev, 1);
-        client.write(&"GET k\r\n".repeat(200)).expect("the node reads");
+        client
+            .write(&"GET k\r\n".repeat(200))
+            .expect("the node reads");
         clients.push(client);
     }
     // The clients do not read their replies. Without backpressure, the node would buffer them all meanwhile.

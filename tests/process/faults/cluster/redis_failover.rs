@@ -22,12 +22,12 @@ fn retry(dev: &DevCluster, number: u16, command: &str) -> Value {
     })
 }
 
-/// Waits until `CLUSTER SLOTS` on node `asked` maps all slots to exactly `serving`. Returns the reply.
-fn wait_for_slots(dev: &DevCluster, asked: u16, serving: &[u16]) -> Value {
+/// Waits until `CLUSTER SLOTS` on node `via_node` maps all slots to exactly `serving`. Returns the reply.
+fn wait_for_slots(dev: &DevCluster, via_node: u16, serving: &[u16]) -> Value {
     let port = |number: &u16| u64::from(dev.ports.redis(*number).port());
     let expected: BTreeSet<_> = serving.iter().map(port).collect();
     wait_until("the slots are on the serving nodes", || {
-        let slots = retry(dev, asked, "CLUSTER SLOTS");
+        let slots = retry(dev, via_node, "CLUSTER SLOTS");
         let mut next = 0;
         let mut ports = BTreeSet::new();
         for range in slots.as_array().unwrap() {

@@ -153,7 +153,7 @@ impl Database {
         single
     }
 
-    fn run(&mut self, commands: &str, at_once: usize) -> Vec<String> {
+    fn run(&mut self, commands: &str, pipeline_length: usize) -> Vec<String> {
         self.case_count += 1;
         let key = format!("key{}.", self.case_count);
         let commands = commands.replace('@', &key);
@@ -162,7 +162,7 @@ impl Database {
             .map(|one| encode(one.split(' ')))
             .collect();
         let mut replies = Vec::new();
-        for pipeline in frames.chunks(at_once) {
+        for pipeline in frames.chunks(pipeline_length) {
             self.redis.write(&pipeline.concat()).unwrap();
             replies.extend(pipeline.iter().map(|_| self.redis.read()));
         }

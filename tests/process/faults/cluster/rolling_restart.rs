@@ -33,16 +33,16 @@ impl LoadCounts {
     }
 }
 
-async fn run_client(client: Client, name: usize, tally: Arc<LoadCounts>) {
+async fn run_client(client: Client, name: usize, counts: Arc<LoadCounts>) {
     let mut number = 0_u64;
-    while !tally.stop.load(Ordering::Relaxed) {
+    while !counts.stop.load(Ordering::Relaxed) {
         number += 1;
         let key = format!("k{name}-{}", number % 50);
         let put = client.put("default", &key, number.to_string());
         let written = put.send().await;
-        tally.record(written.map(drop).map_err(|error| format!("put: {error}")));
+        counts.record(written.map(drop).map_err(|error| format!("put: {error}")));
         let got = client.get("default", &key).send().await;
-        tally.record(got.map(drop).map_err(|error| format!("get: {error}")));
+        counts.record(got.map(drop).map_err(|error| format!("get: {error}")));
     }
 }
 
@@ -50,24 +50,24 @@ async fn run_client(client: Client, name: usize, tally: Arc<LoadCounts>) {
 fn on_each_node_under_load(work: impl Fn(&DevCluster, u16)) {
     let dev = DevCluster::start();
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    let tally = Arc::new(LoadCounts::default());
+    let counts = Arc::new(LoadCounts::default());
     let tasks: Vec<_> = (0..CLIENTS)
         .map(|name| {
             let client = runtime.block_on(dev.client());
-            runtime.spawn(run_client(client, name, tally.clone()))
+            runtime.spawn(run_client(client, name, counts.clone()))
         })
         .collect();
-    tally.wait_for(500);
+    counts.wait_for(500);
     for number in 1..=3 {
         work(&dev, number);
-        tally.wait_for(500);
+        counts.wait_for(500);
     }
-    tally.stop.store(true, Ordering::Relaxed);
+    counts.stop.store(true, Ordering::Relaxed);
     for task in tasks {
         runtime.block_on(task).expect("clients do not panic");
     }
-    let failed = tally.failed.lock().expect("nobody panics");
-    let succeeded = tally.succeeded.load(Ordering::Relaxed);
+    let failed = counts.failed.lock().expect("nobody panics");
+    let succeeded = counts.succeeded.load(Ordering::Relaxed);
     assert!(
         failed.is_empty(),
         "{} of {succeeded} failed: {failed:?}",

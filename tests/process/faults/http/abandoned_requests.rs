@@ -4,7 +4,7 @@ use std::{io::Write as _, net::TcpStream};
 
 use quorate_harness::{DevCluster, http::HttpClient, wait_until};
 
-use super::capacity::{CONNECTIONS_MAX, assert_rejected, start_with_low_fd_limit};
+use super::connection_limits::{CONNECTIONS_MAX, assert_rejected, start_with_low_fd_limit};
 
 /// Starts a put whose body never ends. An empty `length` selects chunked encoding.
 fn start_endless_put(web: &HttpClient, number: usize, length: &str) -> TcpStream {

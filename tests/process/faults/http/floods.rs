@@ -8,7 +8,7 @@ use std::{
 
 use quorate_harness::{DevCluster, WAIT_MAX, http::HttpClient, wait_until};
 
-use super::capacity::{
+use super::connection_limits::{
     CONNECTIONS_MAX, KeepAlive, WAITERS_MAX, assert_rejected, start_with_low_fd_limit,
     wait_for_waiters,
 };

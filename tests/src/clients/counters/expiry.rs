@@ -1,16 +1,16 @@
 //! Changes the TTL of the counter bucket, and tracks the expiry time assigned to each increment.
 
 use quorate_core::{
-    cluster::buckets::Catalogue, effect::event::Event, model::versions::counter::WindowEnd,
-    node::Node,
+    cluster::buckets::Catalogue, effect::observability_event::Event,
+    model::versions::counter::TtlWindowEnd, node::Node,
 };
 use quorate_wire::{BucketChange, BucketOptions};
 
 use super::{CounterAction, SECOND};
 use crate::{
-    options::data::COUNTER_TTLS_MS,
+    options::data_types::COUNTER_TTLS_MS,
     oracle::counter::AppliedIncrement,
-    world::{World, clock::unix_ms, key_layout::COUNTER_BUCKET},
+    world::{World, clock::unix_ms, key_owners::COUNTER_BUCKET},
 };
 
 impl World {
@@ -84,7 +84,7 @@ impl World {
     pub(super) fn await_counter_expiry(&mut self) {
         let increments = self.counters.counters.iter().flatten();
         let ends = increments.flat_map(|increment| &increment.expiries);
-        if let Some(last_ms) = ends.copied().filter_map(WindowEnd::at_ms).max() {
+        if let Some(last_ms) = ends.copied().filter_map(TtlWindowEnd::at_ms).max() {
             let left_ms = last_ms.saturating_sub(self.true_ms(self.now));
             self.run_until(self.now + left_ms * (SECOND / 1_000) + 3 * SECOND);
         }

@@ -57,7 +57,7 @@ impl SetMembers {
     }
 
     fn member_for(&mut self, key: &RecordKey) -> Option<&mut MemberHistory> {
-        let (key, sort) = key.parts();
+        let (key, sort) = key.key_and_sort_key();
         let number: usize = str::from_utf8(&sort).ok()?.parse().ok()?;
         self.all.get_mut(number).filter(|_| key == SET_KEY)
     }

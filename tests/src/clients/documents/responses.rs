@@ -21,7 +21,7 @@ use crate::{
         },
         exempt_if,
     },
-    world::{World, key_layout::DOCUMENT_INDEX},
+    world::{World, key_owners::DOCUMENT_INDEX},
 };
 
 impl DocumentClients {

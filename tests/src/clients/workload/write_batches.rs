@@ -22,14 +22,14 @@ impl Workload {
         client: usize,
         key: Option<u32>,
         history: &mut History,
-        session: &ReadOracle,
+        read_oracle: &ReadOracle,
     ) -> Attempt {
         self.counts.operations += 1;
         let key = key.unwrap_or_else(|| self.pick_key(now));
         let mut op = Op::new(key, false, now);
         if self.options.conditional > 0 {
             op.condition = Condition::IfAbsent;
-            op.frontier = session.begin_read(key, op.w, now).frontier;
+            op.frontier = read_oracle.begin_read(key, op.w, now).frontier;
         }
         self.choose_quorum_options(&mut op);
         let op = history.push(op);
@@ -42,11 +42,11 @@ impl Workload {
         now: u64,
         key: u32,
         history: &mut History,
-        session: &ReadOracle,
+        read_oracle: &ReadOracle,
     ) -> Attempt {
         self.counts.operations += 1;
         let client = self.rng.index(self.options.clients);
-        let op = history.push(self.random_write(now, client, key, session));
+        let op = history.push(self.random_write(now, client, key, read_oracle));
         self.write(client, op, history)
     }
 }

@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use quorate_core::{
-    effect::event::Event as NodeEvent,
-    message::{Message, ReplicaState, anti_entropy::TreeMessage, range::RangePage},
+    effect::observability_event::Event as NodeEvent,
+    message::{Message, ReplicaKeyState, anti_entropy::TreeMessage, range_read::RangePage},
     model::{gc_epoch::GcEpoch, versions::VersionVector},
     storage::{RecordKey, format},
 };
@@ -20,14 +20,14 @@ impl World {
         let NodeEvent::GarbageCollected {
             key,
             gc_epoch,
-            is_purged: gone,
+            is_purged,
             state,
         } = event
         else {
             return;
         };
         self.purged_at = self.now;
-        if *gone {
+        if *is_purged {
             self.counters.members.record_purge(key, self.now);
             self.record_document_purge(key);
             self.expiring_keys.record_purge(key);
@@ -37,7 +37,7 @@ impl World {
             return;
         }
         let gc_epoch = *gc_epoch;
-        let gone = *gone;
+        let is_purged = *is_purged;
         let number = self
             .layout
             .record_keys
@@ -48,14 +48,14 @@ impl World {
             return self.record_check(Err(Violation::new("no phantom (P8)", self.now, detail)));
         };
         self.causality.allow_shrink(node, number);
-        *self.gc_counts.entry(gone).or_default() += 1;
+        *self.gc_counts.entry(is_purged).or_default() += 1;
         let purge = GcEvent {
             key: number,
             state,
-            is_purge: gone,
+            is_purge: is_purged,
             at: self.now,
         };
-        let first = self.checked_gc_rounds.insert((number, gc_epoch, gone));
+        let first = self.checked_gc_rounds.insert((number, gc_epoch, is_purged));
         let result = purge.check_no_live_value().and_then(|()| {
             self.check_tombstone_age(&purge)?;
             self.check_disks(&purge)?;
@@ -67,7 +67,7 @@ impl World {
         self.record_check(result);
         let seen = self.gc_vectors.entry(number).or_default();
         seen.join(state.version_vector());
-        if !gone {
+        if !is_purged {
             let kept = state.siblings().map(|(dot, _)| dot).collect();
             self.surviving_dots.insert(number, kept);
             return;
@@ -182,7 +182,7 @@ impl World {
         for message in messages {
             let name = &self.layout.record_keys[index_of(purge.key)];
             for record in records(&message, name, gc_epoch) {
-                let record = format::decode_with_base(name, &record);
+                let record = format::decode_record_or_delta(name, &record);
                 if let Ok((record, _)) = record {
                     purge.check_not_live_in(&record.version_set, "a message on its way")?;
                 }
@@ -226,7 +226,7 @@ fn records(message: &Message, name: &RecordKey, least: GcEpoch) -> Vec<Bytes> {
             }
             TreeMessage::Pulled { records } => {
                 for (record_key, state, gc_epoch) in records {
-                    if let ReplicaState::Present(record) = state {
+                    if let ReplicaKeyState::Present(record) = state {
                         look(record_key, record, *gc_epoch);
                     }
                 }
@@ -234,7 +234,7 @@ fn records(message: &Message, name: &RecordKey, least: GcEpoch) -> Vec<Bytes> {
             _ => {}
         },
         Message::RangePage { page, .. } => {
-            for item in page.iter().flat_map(RangePage::transferred) {
+            for item in page.iter().flat_map(RangePage::transferred_records) {
                 look(&item.key, &item.record, item.gc_epoch);
             }
         }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use quorate_core::{
-    effect::event::Event,
+    effect::observability_event::Event,
     message::{Message, RpcId, WriteAck, hint::HintMessage},
     storage::{RecordKey, Table, format},
 };
@@ -125,7 +125,7 @@ impl World {
     /// Checks the hints that a node has deleted.
     pub(crate) fn check_hints(&mut self, node: usize) {
         for (stored, value) in self.processes[node].disk.take_deleted_hints() {
-            let Some((owner, hinted)) = RecordKey::parse_hint(&stored) else {
+            let Some((owner, hinted)) = RecordKey::parse_hint_store_key(&stored) else {
                 continue;
             };
 
@@ -157,7 +157,7 @@ impl World {
                     )
             };
             let meant = self.processes.iter().position(|p| p.id == owner);
-            let mut covered = meant.is_some_and(covers);
+            let mut is_delivered = meant.is_some_and(covers);
             if self.rings.newest().removed.contains(&owner) {
                 // A hint for a member that was removed as dead must reach all current owners.
                 let ring = &self.rings.newest().ring;
@@ -166,15 +166,15 @@ impl World {
                     self.layout.placement,
                 );
                 let mut successors = owners.iter().filter_map(|id| self.node_index(*id));
-                covered |= successors.all(|other| other == node || covers(other));
+                is_delivered |= successors.all(|other| other == node || covers(other));
             }
             let ever_owners = &self.layout.owner_names[index_of(key)];
             let has_moved = self.layout.owners[index_of(key)].len() < ever_owners.len()
                 || self.site_oracle.placement_changed
                 || self.rings.min_size_since(0) < self.options.replicas;
-            if !covered && has_moved {
+            if !is_delivered && has_moved {
                 let reason = "the ring changes, and a different owner has the hint's writes";
-                covered = exempt_if(
+                is_delivered = exempt_if(
                     (0..self.processes.len()).any(|other| {
                         ever_owners.contains(&self.layout.names[other]) && covers(other)
                     }),
@@ -188,7 +188,7 @@ impl World {
                 owner,
                 key,
                 at: self.now,
-                is_delivered: covered,
+                is_delivered,
             });
             self.record_check(result);
         }

@@ -7,7 +7,7 @@ use quorate_ring::{ClusterConfig, Phase};
 
 use crate::{
     clients::history::{OpIndex, OpStatus, index_of},
-    oracle::{CheckResult, durability::SITE_LOST, exempt_if, transfers},
+    oracle::{CheckResult, durability::SITE_LOST, exempt_if, ring_change_transfers},
     world::World,
 };
 
@@ -50,18 +50,22 @@ impl World {
                 }
                 // All old owners are sources, so a corrupt one matters only if it had the only copy.
                 let lost = |node: usize, since| {
-                    self.exempts_copy(transfers::GUARANTEE, node, op.key, since)
+                    self.exempts_copy(ring_change_transfers::GUARANTEE, node, op.key, since)
                 };
                 if let Some(other) = before.iter().find(|other| self.holds_write(**other, index))
                     && !lost(node, began)
                     && !before
                         .iter()
                         .any(|source| op.w == 1 && lost(*source, op.started))
-                    && !exempt_if(op.may_be_lost(), transfers::GUARANTEE, SITE_LOST)
+                    && !exempt_if(
+                        op.may_be_lost(),
+                        ring_change_transfers::GUARANTEE,
+                        SITE_LOST,
+                    )
                 {
                     let name = &self.processes[node].name;
                     let other = &self.processes[*other].name;
-                    return Err(transfers::new_owner_lacks_write(
+                    return Err(ring_change_transfers::new_owner_lacks_write(
                         name, op.key, index, other, self.now,
                     ));
                 }

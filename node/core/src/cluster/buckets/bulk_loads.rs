@@ -20,12 +20,14 @@ use quorate_wire::{
     },
 };
 
-use super::{Bucket, BulkLoadState, Catalogue, CatalogueEntry, invalid, truncate_name};
+use super::{
+    Bucket, BulkLoadState, Catalogue, CatalogueEntry, invalid_argument_error, truncate_name,
+};
 use crate::{message::BucketId, model::versions::mode};
 
 /// A bulk load is rejected if the bucket retains this many old generations that may contain late writes.
 const RETAINED_GENERATIONS_MAX: usize = 4;
-const SOURCE_BYTES_MAX: usize = 64;
+const SOURCE_LABEL_BYTES_MAX: usize = 64;
 const LEASE_MS_MAX: u32 = 86_400_000;
 
 impl BulkLoadState {
@@ -34,7 +36,7 @@ impl BulkLoadState {
     }
 }
 
-fn conflict(problem: &str) -> ErrorBody {
+fn conflict_error(problem: &str) -> ErrorBody {
     ErrorBody::new(
         ErrorCode::Conflict,
         format!("{problem}; nothing was changed"),
@@ -66,7 +68,7 @@ impl CatalogueEntry {
     }
 
     /// Makes `generation` the served one. Returns the name of the previous generation, which is now hidden.
-    fn serve_generation(&mut self, generation: &str) -> String {
+    fn activate_generation(&mut self, generation: &str) -> String {
         let info = Arc::make_mut(&mut self.info);
         let old = std::mem::replace(&mut self.id, generation_id(generation));
         let ids = info
@@ -87,12 +89,12 @@ impl CatalogueEntry {
         generation_name(&info.name, old)
     }
 
-    fn swap(&mut self, bulk_loads: &mut BulkLoads, bulk_load: &BulkLoad) {
+    fn swap_in_loaded_generation(&mut self, bulk_loads: &mut BulkLoads, bulk_load: &BulkLoad) {
         bulk_loads
             .kept
             .retain(|retained| retained.may_have_late_writes);
         let retained = KeptContents {
-            contents: self.serve_generation(&bulk_load.contents),
+            contents: self.activate_generation(&bulk_load.contents),
             previous: true,
             may_have_late_writes: !bulk_load.confirmed,
         };
@@ -103,15 +105,15 @@ impl CatalogueEntry {
     fn roll_back(&mut self, bulk_loads: &mut BulkLoads, to: Option<&str>) -> Result<(), ErrorBody> {
         let name = &self.info.name;
         if bulk_loads.open.is_some() {
-            return Err(conflict(&format!(
+            return Err(conflict_error(&format!(
                 "bucket {name:?} is being bulk-loaded (to cancel the bulk load, run `quorate bucket \
                  cancel-load {name}`)"
             ))
             .with_cause(Cause::BulkLoad));
         }
-        let target = take_retained(bulk_loads, name, to)?;
+        let target = take_retained_generation(bulk_loads, name, to)?;
         let retained = KeptContents {
-            contents: self.serve_generation(&target.contents),
+            contents: self.activate_generation(&target.contents),
             previous: false,
             may_have_late_writes: true,
         };
@@ -135,7 +137,7 @@ fn retain_generation(bulk_loads: &mut BulkLoads, latest: KeptContents) {
 }
 
 /// Removes and returns the `requested` retained generation; by default, the one before the last swap.
-fn take_retained(
+fn take_retained_generation(
     bulk_loads: &mut BulkLoads,
     name: &str,
     requested: Option<&str>,
@@ -151,7 +153,7 @@ fn take_retained(
                 "from before a swap, or was already rolled back",
                 |_| "with that name",
             );
-            conflict(&format!(
+            conflict_error(&format!(
                 "bucket {name:?} has no retained version {which} (see `quorate bucket show {name}`)"
             ))
         })?;
@@ -162,7 +164,9 @@ fn take_bulk_load(bulk_loads: &mut BulkLoads, ticket: u64) -> Result<BulkLoad, E
     let own = bulk_loads
         .open
         .take_if(|bulk_load| bulk_load.ticket == ticket);
-    own.ok_or_else(|| conflict("the bulk load was cancelled, or replaced by another bulk load"))
+    own.ok_or_else(|| {
+        conflict_error("the bulk load was cancelled, or replaced by another bulk load")
+    })
 }
 
 impl Catalogue {
@@ -229,7 +233,7 @@ impl Catalogue {
     }
 
     /// Checks that the bucket id or bulk load ticket that a write expects is still current.
-    pub(crate) fn check_guard(
+    pub(crate) fn check_expected_id_or_ticket(
         &self,
         bucket: &Bucket,
         guard: Option<WriteGuard>,
@@ -265,7 +269,7 @@ impl Catalogue {
     }
 
     /// Preserves `writes_stopped_in` when a bulk load is taken over, so that it can still be confirmed.
-    pub(crate) fn inherit_write_stop(&mut self, name: &str, before: &Self) {
+    pub(crate) fn keep_writes_stopped_epoch(&mut self, name: &str, before: &Self) {
         if let (Some(entry), Some(old)) = (self.entries.get_mut(name), before.entries.get(name)) {
             entry.bulk_state.writes_stopped_in = entry
                 .bulk_state
@@ -297,7 +301,7 @@ impl Catalogue {
             BulkLoadChange::Swap(ticket) if entry.bulk_state.swapped_by == Some(*ticket) => {}
             BulkLoadChange::Swap(ticket) => {
                 let bulk_load = take_bulk_load(&mut bulk_loads, *ticket)?;
-                entry.swap(&mut bulk_loads, &bulk_load);
+                entry.swap_in_loaded_generation(&mut bulk_loads, &bulk_load);
             }
             BulkLoadChange::Cancel(ticket) => drop(take_bulk_load(&mut bulk_loads, *ticket)?),
             BulkLoadChange::Rollback(to) => {
@@ -305,7 +309,11 @@ impl Catalogue {
                 entry.bulk_state.writes_stopped_in = Some(epoch);
             }
             BulkLoadChange::Free(generation) => {
-                drop(take_retained(&mut bulk_loads, name, Some(generation))?);
+                drop(take_retained_generation(
+                    &mut bulk_loads,
+                    name,
+                    Some(generation),
+                )?);
             }
         }
         let mut info = BucketInfo::clone(&entry.info);
@@ -324,15 +332,15 @@ impl Catalogue {
     ) -> Result<BulkLoad, ErrorBody> {
         let info = &entry.info;
         let name = &info.name;
-        if mode::of(info).uses_consensus() {
-            return Err(invalid(format!(
+        if mode::bucket_rules(info).uses_consensus() {
+            return Err(invalid_argument_error(format!(
                 "bucket {name:?} is strong, and cannot be swapped: nodes switch one after the other, so a \
                  lock could have two holders. Nothing was changed"
             )));
         }
-        if source.len() > SOURCE_BYTES_MAX || !(1..=LEASE_MS_MAX).contains(&lease_ms) {
-            return Err(invalid(format!(
-                "source must be at most {SOURCE_BYTES_MAX} bytes, and lease_ms must be 1 to \
+        if source.len() > SOURCE_LABEL_BYTES_MAX || !(1..=LEASE_MS_MAX).contains(&lease_ms) {
+            return Err(invalid_argument_error(format!(
+                "source must be at most {SOURCE_LABEL_BYTES_MAX} bytes, and lease_ms must be 1 to \
                  {LEASE_MS_MAX}"
             )));
         }
@@ -343,7 +351,7 @@ impl Catalogue {
             .count()
             >= RETAINED_GENERATIONS_MAX
         {
-            return Err(conflict(&format!(
+            return Err(conflict_error(&format!(
                 "bucket {name:?} already retains the maximum of {RETAINED_GENERATIONS_MAX} old \
                  versions that may contain late writes; delete them with `quorate bucket free {name}`"
             )));
@@ -355,7 +363,9 @@ impl Catalogue {
         let ticket = self.new_id(author);
         let generation = match earlier {
             Some(bulk_load) if bulk_load.source == source => bulk_load.contents.clone(),
-            Some(_) | None => generation_name(name, ticket | (entry.id & BucketId::SORTED)),
+            Some(_) | None => {
+                generation_name(name, ticket | (entry.id & BucketId::SORTED_BUCKET_FLAG))
+            }
         };
         Ok(BulkLoad {
             contents: generation,
@@ -399,7 +409,7 @@ impl Catalogue {
     }
 
     /// True if the bucket's last bulk load change was made in `epoch` and disabled client writes.
-    pub(crate) fn has_stopped_writes_in(&self, name: &str, epoch: RingEpoch) -> bool {
+    pub(crate) fn stopped_writes_in_epoch(&self, name: &str, epoch: RingEpoch) -> bool {
         let entry = self.entries.get(name);
         entry.is_some_and(|entry| entry.bulk_state.writes_stopped_in == Some(epoch))
     }
@@ -410,8 +420,8 @@ impl Catalogue {
         name: &str,
         epoch: RingEpoch,
     ) -> Result<BucketInfo, ErrorBody> {
-        if !self.has_stopped_writes_in(name, epoch) {
-            return Err(conflict("the bucket was changed concurrently"));
+        if !self.stopped_writes_in_epoch(name, epoch) {
+            return Err(conflict_error("the bucket was changed concurrently"));
         }
         let mut info = BucketInfo::clone(&self.entry(name)?.info);
         let bulk_loads = info.loads.get_or_insert_default();

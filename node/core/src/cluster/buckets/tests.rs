@@ -11,21 +11,21 @@ const B: NodeId = NodeId::new(2);
 /// Returns a single-site ring that allows at most `replicas_max` replicas per key.
 pub(crate) fn ring_for(replicas_max: u8) -> Ring {
     let member = quorate_ring::Member::new("n1", "127.0.0.1:1", "z", 1).unwrap();
-    let partitions = quorate_ring::Partitions::new(8).unwrap();
+    let partitions = quorate_ring::PartitionCount::new(8).unwrap();
     Ring::initial(vec![member], partitions, 0, replicas_max).unwrap()
 }
 
 #[test]
 fn default_bucket_always_exists() {
-    let mut catalogue = Catalogue::initial(5);
+    let mut catalogue = Catalogue::with_default_bucket(5);
     assert!(catalogue.find(DEFAULT_BUCKET).is_ok());
     assert!(catalogue.drop_bucket(DEFAULT_BUCKET).is_err());
 }
 
 #[test]
 fn bucket_mode_is_fixed_at_creation() {
-    let mut catalogue = Catalogue::initial(5);
-    assert!(!catalogue.needs_timestamps());
+    let mut catalogue = Catalogue::with_default_bucket(5);
+    assert!(!catalogue.needs_hybrid_clock());
     let mode = |mode| BucketOptions {
         mode: Some(mode),
         ..BucketOptions::default()
@@ -33,20 +33,26 @@ fn bucket_mode_is_fixed_at_creation() {
     catalogue
         .create(A, "b", &mode(Mode::Lww), &ring_for(5))
         .unwrap();
-    assert!(catalogue.find("b").unwrap().rules().uses_timestamps && catalogue.needs_timestamps());
-    assert!(catalogue.set("b", &mode(Mode::Siblings), 5).is_err());
+    assert!(
+        catalogue.find("b").unwrap().mode_rules().uses_timestamps && catalogue.needs_hybrid_clock()
+    );
+    assert!(
+        catalogue
+            .update_settings("b", &mode(Mode::Siblings), 5)
+            .is_err()
+    );
     assert!(
         !catalogue
             .find(DEFAULT_BUCKET)
             .unwrap()
-            .rules()
+            .mode_rules()
             .uses_timestamps
     );
 }
 
 #[test]
 fn recreated_bucket_gets_new_id() {
-    let mut catalogue = Catalogue::initial(5);
+    let mut catalogue = Catalogue::with_default_bucket(5);
     let options = BucketOptions::default();
     catalogue.create(A, "b", &options, &ring_for(5)).unwrap();
     let first = catalogue.find("b").unwrap().id;
@@ -63,7 +69,7 @@ fn recreated_bucket_gets_new_id() {
 
 #[test]
 fn dropped_buckets_do_not_grow_catalogue() {
-    let mut catalogue = Catalogue::initial(5);
+    let mut catalogue = Catalogue::with_default_bucket(5);
     let options = BucketOptions::default();
     let mut away = None;
     let mut ids = Vec::new();
@@ -87,7 +93,7 @@ fn dropped_buckets_do_not_grow_catalogue() {
 
 #[test]
 fn maximum_bucket_count_fits_in_config() {
-    let mut catalogue = Catalogue::initial(5);
+    let mut catalogue = Catalogue::with_default_bucket(5);
     for at in 1..BUCKETS_MAX {
         let name = format!("{at:0>64}");
         let options = BucketOptions {
@@ -103,7 +109,7 @@ fn maximum_bucket_count_fits_in_config() {
 
 #[test]
 fn catalogue_round_trips_and_rejects_truncation() {
-    let mut catalogue = Catalogue::initial(5);
+    let mut catalogue = Catalogue::with_default_bucket(5);
     catalogue
         .create(A, "b", &BucketOptions::default(), &ring_for(5))
         .unwrap();
@@ -115,7 +121,7 @@ fn catalogue_round_trips_and_rejects_truncation() {
 
 #[test]
 fn out_of_range_quorums_are_rejected() {
-    let mut catalogue = Catalogue::initial(5);
+    let mut catalogue = Catalogue::with_default_bucket(5);
     let options = BucketOptions {
         r: Some(4),
         ..BucketOptions::default()
@@ -147,15 +153,15 @@ fn create_strong(catalogue: &mut Catalogue, name: &str, version_floor: Option<u6
 
 #[test]
 fn recreated_bucket_exceeds_old_version_floor_despite_clock_rewind() {
-    let mut catalogue = Catalogue::initial(3);
-    catalogue.advance_history(RingEpoch::new(3), 5_000);
+    let mut catalogue = Catalogue::with_default_bucket(3);
+    catalogue.set_change_epoch_and_time(RingEpoch::new(3), 5_000);
     assert_eq!(
         create_strong(&mut catalogue, "locks", Some(1 << 51)),
         Some(1 << 51)
     );
     catalogue.drop_bucket("locks").unwrap();
     let mut catalogue = Catalogue::from_bytes(&catalogue.to_bytes()).unwrap();
-    catalogue.advance_history(RingEpoch::new(1_003), 0);
+    catalogue.set_change_epoch_and_time(RingEpoch::new(1_003), 0);
     assert_eq!(
         create_strong(&mut catalogue, "locks", None),
         Some((1 << 51) + (1_000 << 32))
@@ -165,25 +171,25 @@ fn recreated_bucket_exceeds_old_version_floor_despite_clock_rewind() {
 
 #[test]
 fn forced_change_skips_bucket_ids_of_lost_majority() {
-    let mut survivor = Catalogue::initial(3);
+    let mut survivor = Catalogue::with_default_bucket(3);
     let mut lost = survivor.clone();
     create_strong(&mut lost, "unknown", None);
-    survivor.record_forced_change(RingEpoch::new(3));
+    survivor.record_forced_ring_change(RingEpoch::new(3));
     create_strong(&mut survivor, "new", None);
     assert!(survivor.is_dropped(lost.find("unknown").unwrap().id));
 }
 
 #[test]
 fn new_bucket_gets_version_floor_after_many_drops_or_forced_change() {
-    let mut catalogue = Catalogue::initial(3);
-    catalogue.advance_history(RingEpoch::new(3), 5);
+    let mut catalogue = Catalogue::with_default_bucket(3);
+    catalogue.set_change_epoch_and_time(RingEpoch::new(3), 5);
     let mut forced = catalogue.clone();
-    forced.record_forced_change(RingEpoch::new(3));
+    forced.record_forced_ring_change(RingEpoch::new(3));
     assert_eq!(
         create_strong(&mut forced, "new", None),
         Some((3 << 32) + 5_000)
     );
-    for number in 0..=crate::cluster::version_floors::DROPPED_NAMES_MAX {
+    for number in 0..=crate::cluster::strong_version_floors::DROPPED_BUCKET_NAMES_MAX {
         assert_eq!(
             create_strong(&mut catalogue, &number.to_string(), None),
             None
@@ -198,38 +204,41 @@ fn new_bucket_gets_version_floor_after_many_drops_or_forced_change() {
 
 #[test]
 fn low_version_floor_is_raised_above_purged_versions() {
-    let mut catalogue = Catalogue::initial(3);
+    let mut catalogue = Catalogue::with_default_bucket(3);
     create_strong(&mut catalogue, "locks", None);
-    catalogue.advance_history(RingEpoch::new(9), 0);
+    catalogue.set_change_epoch_and_time(RingEpoch::new(9), 0);
     let options = BucketOptions {
         version_floor: Some(5),
         ..BucketOptions::default()
     };
     assert_eq!(
-        catalogue.set("locks", &options, 3).unwrap().version_floor,
+        catalogue
+            .update_settings("locks", &options, 3)
+            .unwrap()
+            .version_floor,
         Some(9 << 32)
     );
 }
 
 #[test]
 fn version_floor_stays_within_javascript_safe_integers() {
-    let mut catalogue = Catalogue::initial(3);
+    let mut catalogue = Catalogue::with_default_bucket(3);
     create_strong(&mut catalogue, "locks", None);
-    catalogue.advance_history(RingEpoch::new(1_000_000), u64::MAX);
-    assert!(catalogue.raise_floors());
+    catalogue.set_change_epoch_and_time(RingEpoch::new(1_000_000), u64::MAX);
+    assert!(catalogue.raise_strong_version_floors());
     assert!(catalogue.find("locks").unwrap().info.version_floor < Some(1 << 53));
     let options = BucketOptions {
         version_floor: Some(1 << 53),
         ..BucketOptions::default()
     };
-    assert!(catalogue.set("locks", &options, 3).is_err());
+    assert!(catalogue.update_settings("locks", &options, 3).is_err());
 }
 
 #[test]
 fn bucket_ids_differ_between_clusters() {
     let [first, second] = [1 << 20, u64::MAX].map(|random| {
-        let mut catalogue = Catalogue::initial(3);
-        catalogue.ensure_incarnation(random);
+        let mut catalogue = Catalogue::with_default_bucket(3);
+        catalogue.ensure_random_cluster_id(random);
         create_strong(&mut catalogue, "locks", None);
         catalogue.find("locks").unwrap().id
     });
@@ -240,7 +249,7 @@ fn bucket_ids_differ_between_clusters() {
 fn generations_have_own_index_ids_and_belong_to_one_bucket() {
     use quorate_wire::bulk_load::{BulkLoadChange, generation_name};
 
-    let mut catalogue = Catalogue::initial(5);
+    let mut catalogue = Catalogue::with_default_bucket(5);
     let change = |catalogue: &mut Catalogue, change| {
         catalogue
             .change_bulk_loads(A, DEFAULT_BUCKET, &change, RingEpoch::new(2))
@@ -276,15 +285,15 @@ fn generations_have_own_index_ids_and_belong_to_one_bucket() {
         .unwrap();
     assert!(
         catalogue
-            .find(&generation_name("mine", DEFAULT_ID))
+            .find(&generation_name("mine", DEFAULT_BUCKET_ID))
             .is_err()
     );
 
     change(&mut catalogue, BulkLoadChange::Swap(bulk_load.ticket));
-    assert!(!catalogue.is_dropped(BucketId(DEFAULT_ID)));
+    assert!(!catalogue.is_dropped(BucketId(DEFAULT_BUCKET_ID)));
     change(
         &mut catalogue,
-        BulkLoadChange::Free(generation_name(DEFAULT_BUCKET, DEFAULT_ID)),
+        BulkLoadChange::Free(generation_name(DEFAULT_BUCKET, DEFAULT_BUCKET_ID)),
     );
-    assert!(catalogue.is_dropped(BucketId(DEFAULT_ID)));
+    assert!(catalogue.is_dropped(BucketId(DEFAULT_BUCKET_ID)));
 }

@@ -9,7 +9,7 @@ use quorate_gossip::{MemberUpdate, MessageKind};
 
 use super::*;
 use crate::{
-    node::fixture::{member, moving_config, node, shared, stable_config},
+    node::fixture::{member, node_id, ring_change_config, shared_state, stable_config},
     runtime::context::SharedState,
 };
 
@@ -30,7 +30,7 @@ fn record(member: &Member, version: u64) -> Vec<u8> {
 /// Delivers a gossip message from node `number`, which marks that node as up.
 fn mark_up(cluster: &mut Cluster, number: usize) {
     let me = MemberUpdate {
-        node: node(number),
+        node: node_id(number),
         uuid: quorate_ring::NodeUuid::new(1),
         boot: 1,
         incarnation: 1,
@@ -41,7 +41,7 @@ fn mark_up(cluster: &mut Cluster, number: usize) {
     let message = quorate_gossip::Message { kind, me, updates };
     cluster
         .gossip
-        .handle_message(cluster.now.mono, node(number), message);
+        .handle_message(cluster.now.mono, node_id(number), message);
 }
 
 /// Drains the outbox. Returns the members that the node wants to connect to, and the member lists it sent.
@@ -63,21 +63,21 @@ fn take_outputs(out: &mut Outbox) -> (Vec<Member>, Vec<Vec<MemberRecord>>) {
 
 #[test]
 fn member_is_dialled_at_newest_address() {
-    let mut shared = shared(3);
+    let mut shared = shared_state(3);
     let SharedState { cluster, out, .. } = &mut shared;
     cluster.merge_members(out, &record(&moved_member(2), 2));
     assert_eq!(take_outputs(out).0, [moved_member(2)]);
     cluster.merge_members(out, &record(&member(2), 1));
     assert_eq!(take_outputs(out).0, [], "the older address is ignored");
     assert_eq!(
-        cluster.routing_ring().member(node(2)),
+        cluster.routing_ring().member(node_id(2)),
         Some(&moved_member(2))
     );
 }
 
 #[test]
 fn node_corrects_wrong_gossip_about_own_address() {
-    let mut shared = shared(3);
+    let mut shared = shared_state(3);
     let SharedState { cluster, out, .. } = &mut shared;
     cluster.set_own_address(out, member(1));
     cluster.merge_members(out, &record(&moved_member(1), 7));
@@ -89,16 +89,16 @@ fn node_corrects_wrong_gossip_about_own_address() {
 
 #[test]
 fn join_with_name_of_live_member_is_rejected() {
-    let mut shared = shared(3);
+    let mut shared = shared_state(3);
     let SharedState { cluster, out, .. } = &mut shared;
     mark_up(cluster, 2);
     let rejected = cluster.on_join_request(out, &moved_member(2)).unwrap_err();
     assert_eq!(rejected.code, ErrorCode::Conflict);
     cluster.on_join_request(out, &moved_member(3)).unwrap();
     let known = cluster.routing_ring();
-    assert_eq!(known.member(node(2)), Some(&member(2)));
+    assert_eq!(known.member(node_id(2)), Some(&member(2)));
     assert_eq!(
-        known.member(node(3)),
+        known.member(node_id(3)),
         Some(&moved_member(3)),
         "n3 is not known to be up"
     );
@@ -106,103 +106,106 @@ fn join_with_name_of_live_member_is_rejected() {
 
 #[test]
 fn pending_member_is_announced_to_all_peers() {
-    let mut shared = shared(3);
+    let mut shared = shared_state(3);
     let SharedState { cluster, out, .. } = &mut shared;
-    let welcome = cluster.on_join_request(out, &member(9)).unwrap();
-    assert!(cluster.is_known_node(node(9)));
-    assert!(cluster.config.member(node(9)).is_none(), "it owns nothing");
+    let response = cluster.on_join_request(out, &member(9)).unwrap();
+    assert!(cluster.is_known_node(node_id(9)));
+    assert!(
+        cluster.config.member(node_id(9)).is_none(),
+        "it owns nothing"
+    );
     let (_, sent_lists) = take_outputs(out);
     assert_eq!(sent_lists.len(), 3);
-    assert_eq!(records_from_bytes(&welcome.members).unwrap()[0].name, "n9");
+    assert_eq!(records_from_bytes(&response.members).unwrap()[0].name, "n9");
 }
 
 #[test]
 fn forgotten_node_returns_by_join_request_not_gossip() {
-    let mut shared = shared(3);
+    let mut shared = shared_state(3);
     let SharedState { cluster, out, .. } = &mut shared;
     cluster.on_join_request(out, &member(9)).unwrap();
     cluster.forget_node(out, "n9").unwrap();
     cluster.merge_members(out, &record(&member(9), 1));
     assert!(
-        !cluster.is_known_node(node(9)),
+        !cluster.is_known_node(node_id(9)),
         "gossip from before the removal is ignored"
     );
     cluster.on_join_request(out, &member(9)).unwrap();
-    assert!(cluster.is_known_node(node(9)));
+    assert!(cluster.is_known_node(node_id(9)));
 }
 
 #[test]
 fn live_node_cannot_be_forgotten() {
-    let mut shared = shared(3);
+    let mut shared = shared_state(3);
     let SharedState { cluster, out, .. } = &mut shared;
-    cluster.add_peer(out, member(9));
+    cluster.add_pending_member(out, member(9));
     mark_up(cluster, 9);
     let rejected = cluster.forget_node(out, "n9").unwrap_err();
     assert_eq!(rejected.code, ErrorCode::Conflict);
-    assert!(cluster.is_known_node(node(9)));
+    assert!(cluster.is_known_node(node_id(9)));
 }
 
 #[test]
 fn unresponsive_pending_member_expires() {
-    let mut shared = shared(3);
+    let mut shared = shared_state(3);
     let SharedState { cluster, out, .. } = &mut shared;
-    cluster.add_peer(out, member(8));
+    cluster.add_pending_member(out, member(8));
     cluster.on_join_request(out, &member(9)).unwrap();
     mark_up(cluster, 8);
     cluster.now.mono = cluster.now.mono + cluster.limits.pending_member_ttl;
     cluster.expire_pending_members(out);
-    assert!(cluster.is_known_node(node(8)) && !cluster.is_known_node(node(9)));
+    assert!(cluster.is_known_node(node_id(8)) && !cluster.is_known_node(node_id(9)));
 }
 
 #[test]
 fn departed_member_stays_known_unless_dead() {
     for dead in [false, true] {
-        let mut shared = shared(3);
+        let mut shared = shared_state(3);
         let SharedState { cluster, out, .. } = &mut shared;
         let mut left = stable_config(&cluster.config, &[1, 2]);
-        left.dead.extend(dead.then_some(node(3)));
+        left.dead.extend(dead.then_some(node_id(3)));
         cluster.adopt_config(&Arc::new(left));
-        let next = moving_config(&cluster.config, &[1, 2]);
+        let next = ring_change_config(&cluster.config, &[1, 2]);
         let before = cluster.adopt_config(&Arc::new(next));
-        cluster.retain_departed_members(out, &before);
-        assert_eq!(cluster.is_known_node(node(3)), !dead);
+        cluster.keep_departed_as_pending(out, &before);
+        assert_eq!(cluster.is_known_node(node_id(3)), !dead);
     }
 }
 
 #[test]
 fn old_removal_does_not_hide_node_that_rejoined_and_left() {
-    let mut shared = shared(3);
+    let mut shared = shared_state(3);
     let SharedState { cluster, out, .. } = &mut shared;
     cluster.on_join_request(out, &member(4)).unwrap();
     cluster.forget_node(out, "n4").unwrap();
     for members in [&[1, 2, 3, 4][..], &[1, 2, 3], &[1, 2, 3]] {
         let before = cluster.adopt_config(&Arc::new(stable_config(&cluster.config, members)));
-        cluster.retain_departed_members(out, &before);
+        cluster.keep_departed_as_pending(out, &before);
     }
-    assert!(cluster.is_known_node(node(4)), "it may still hold hints");
+    assert!(cluster.is_known_node(node_id(4)), "it may still hold hints");
 }
 
 #[test]
 fn pending_member_keeps_address_when_entering_ring() {
-    let mut shared = shared(3);
+    let mut shared = shared_state(3);
     let SharedState { cluster, out, .. } = &mut shared;
     cluster.on_join_request(out, &moved_member(4)).unwrap();
     // The new ring still lists `n4` at its old address.
-    let next = moving_config(&cluster.config, &[1, 2, 3, 4]);
+    let next = ring_change_config(&cluster.config, &[1, 2, 3, 4]);
     let before = cluster.adopt_config(&Arc::new(next));
-    cluster.retain_departed_members(out, &before);
+    cluster.keep_departed_as_pending(out, &before);
     assert!(cluster.pending_members.is_empty());
-    let placed = cluster.config.member(node(4)).expect("it joins");
+    let placed = cluster.config.member(node_id(4)).expect("it joins");
     assert_eq!(cluster.with_current_address(placed), moved_member(4));
 }
 
 #[test]
 fn stale_member_list_does_not_restore_dead_member() {
-    let mut shared = shared(3);
+    let mut shared = shared_state(3);
     let SharedState { cluster, out, .. } = &mut shared;
     let mut before = stable_config(&cluster.config, &[1, 2, 3, 4]);
-    before.dead = vec![node(4)];
-    cluster.retain_departed_members(out, &before);
+    before.dead = vec![node_id(4)];
+    cluster.keep_departed_as_pending(out, &before);
     cluster.merge_members(out, &record(&member(4), 0));
-    assert!(!cluster.is_known_node(node(4)));
+    assert!(!cluster.is_known_node(node_id(4)));
 }

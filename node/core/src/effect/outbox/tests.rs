@@ -12,13 +12,13 @@ use quorate_wire::Limit;
 
 use super::*;
 use crate::{
-    message::{paxos::Ballot, ring::RingMessage},
-    node::fixture::{Fixture, moving_config, node, shared},
+    message::{config_paxos::Ballot, ring_change::RingMessage},
+    node::fixture::{Fixture, node_id, ring_change_config, shared_state},
     storage::Completion,
 };
 
 fn outbox() -> Outbox {
-    Outbox::new(node(1), 7)
+    Outbox::new(node_id(1), 7)
 }
 
 fn config_request() -> Message {
@@ -52,8 +52,8 @@ fn request_votes(fixture: &mut Fixture) -> usize {
 fn outbox_preserves_output_order() {
     let mut out = outbox();
     out.event(Event::Ready);
-    out.send(node(2), TrafficClass::Control, config_request());
-    out.persist(Vec::new(), Continuation::Nothing);
+    out.send(node_id(2), TrafficClass::Control, config_request());
+    out.persist(Vec::new(), AfterPersistAction::Nothing);
     assert!(matches!(out.poll_output(), Some(Output::Event(_))));
     assert!(matches!(out.poll_output(), Some(Output::Send { .. })));
     assert!(matches!(out.poll_output(), Some(Output::Store(_))));
@@ -63,7 +63,7 @@ fn outbox_preserves_output_order() {
 #[test]
 fn message_to_self_uses_loopback() {
     let mut out = outbox();
-    out.send(node(1), TrafficClass::Control, config_request());
+    out.send(node_id(1), TrafficClass::Control, config_request());
     assert!(out.poll_output().is_none(), "the network never sees it");
     assert!(out.poll_loopback().is_some());
 }
@@ -71,28 +71,35 @@ fn message_to_self_uses_loopback() {
 #[test]
 fn write_completion_returns_its_continuation_once() {
     let mut out = outbox();
-    out.persist(Vec::new(), Continuation::TimestampLease);
+    out.persist(Vec::new(), AfterPersistAction::TimestampLease);
     let Some(Output::Store(command)) = out.poll_output() else {
         panic!("expected a store command");
     };
     let io_id = command.io_id();
-    assert!(out.is_writing(|then| matches!(then, Continuation::TimestampLease)));
-    assert!(out.take_continuation(IoId(io_id.0 + 1)).is_none());
+    assert!(out.has_pending_store_write(|then| matches!(then, AfterPersistAction::TimestampLease)));
+    assert!(out.take_after_persist_action(IoId(io_id.0 + 1)).is_none());
     assert!(matches!(
-        out.take_continuation(io_id),
-        Some(Continuation::TimestampLease)
+        out.take_after_persist_action(io_id),
+        Some(AfterPersistAction::TimestampLease)
     ));
-    assert!(out.take_continuation(io_id).is_none(), "returned twice");
+    assert!(
+        out.take_after_persist_action(io_id).is_none(),
+        "returned twice"
+    );
 }
 
 #[test]
 fn config_being_stored_returns_newest() {
-    let mut shared = shared(3);
-    let first = moving_config(&shared.cluster.config, &[1, 2]);
-    let second = first.switch_reads(|node| first.directory(node).expect("it votes"));
+    let mut shared = shared_state(3);
+    let first = ring_change_config(&shared.cluster.config, &[1, 2]);
+    let second =
+        first.switch_reads_to_new_ring(|node| first.member_data_dir_id(node).expect("it votes"));
     let out = &mut shared.out;
-    out.persist(Vec::new(), Continuation::AdoptConfig(Arc::new(second)));
-    out.persist(Vec::new(), Continuation::AdoptConfig(Arc::new(first)));
+    out.persist(
+        Vec::new(),
+        AfterPersistAction::AdoptConfig(Arc::new(second)),
+    );
+    out.persist(Vec::new(), AfterPersistAction::AdoptConfig(Arc::new(first)));
     let newest = out.config_being_stored().expect("two are being written");
     assert_eq!(newest.phase, Phase::Switched);
 }
@@ -107,7 +114,10 @@ fn delayed_ack_is_delivered_on_release() {
     let notice = out.poll_notice();
     assert!(matches!(
         notice,
-        Some((OpHandle(1), Notice::JobDone(JobResult::Stored { .. })))
+        Some((
+            OpHandle(1),
+            OperationNotice::JobDone(JobResult::Stored { .. })
+        ))
     ));
 }
 
@@ -120,7 +130,10 @@ fn delayed_ack_fails_on_quarantine() {
     let notice = out.poll_notice();
     assert!(matches!(
         notice,
-        Some((OpHandle(1), Notice::JobDone(JobResult::Rejected(_))))
+        Some((
+            OpHandle(1),
+            OperationNotice::JobDone(JobResult::Rejected(_))
+        ))
     ));
     out.release_delayed_acks();
     assert!(out.poll_notice().is_none(), "it is reported once");
@@ -138,14 +151,14 @@ fn paxos_vote_is_not_sent_while_disk_is_full() {
 #[test]
 fn store_failure_stops_acknowledgements() {
     let mut fixture = Fixture::new(3);
-    fixture.hold_disk();
+    fixture.hold_disk_completions();
     assert_eq!(request_votes(&mut fixture), 0);
     let failed = Completion::Failed {
         io_id: IoId(0),
         reason: "fsync".to_owned(),
     };
     fixture.node.handle_completion(fixture.now, failed);
-    fixture.release_disk();
+    fixture.release_disk_completions();
     assert_eq!(request_votes(&mut fixture), 0);
     assert!(
         fixture.node.poll_timeout().is_none(),

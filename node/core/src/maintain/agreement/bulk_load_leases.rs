@@ -10,11 +10,11 @@ use quorate_ring::RingEpoch;
 use quorate_wire::bulk_load::BulkLoadChange;
 
 use super::{
-    Agreement,
-    buckets::config_with_catalogue,
-    config_change::{catalogue_to_change, next_epoch},
+    ConfigAgreement,
+    bucket_changes::config_with_catalogue,
+    config_change::{base_bucket_catalogue, next_epoch},
 };
-use crate::{maintain::progress_reports::VotersUp, runtime::context::Cx};
+use crate::{maintain::ring_change_reports::LiveVoterCount, runtime::context::Cx};
 
 /// The leases of the bulk loads in progress.
 #[derive(Debug, Default)]
@@ -29,10 +29,10 @@ impl BulkLoadLeases {
     pub(crate) fn cancel_abandoned(
         &mut self,
         cx: &mut Cx<'_>,
-        agreement: &mut Agreement,
-        voters_up: impl Fn(&Cx<'_>) -> VotersUp,
+        agreement: &mut ConfigAgreement,
+        voters_up: impl Fn(&Cx<'_>) -> LiveVoterCount,
     ) {
-        let Some((name, ticket)) = self.expired(cx) else {
+        let Some((name, ticket)) = self.find_expired_lease(cx) else {
             return;
         };
         let cluster = cx.cluster;
@@ -44,7 +44,7 @@ impl BulkLoadLeases {
             return;
         }
         let epoch = next_epoch(cx);
-        let mut next = catalogue_to_change(cx);
+        let mut next = base_bucket_catalogue(cx);
         if next
             .change_bulk_loads(cluster.me, &name, &BulkLoadChange::Cancel(ticket), epoch)
             .is_ok()
@@ -56,7 +56,7 @@ impl BulkLoadLeases {
     }
 
     /// Returns the bucket and the ticket of a bulk load whose lease has expired.
-    fn expired(&mut self, cx: &Cx<'_>) -> Option<(String, u64)> {
+    fn find_expired_lease(&mut self, cx: &Cx<'_>) -> Option<(String, u64)> {
         let config = &cx.cluster.config;
         if std::mem::replace(&mut self.epoch, config.epoch) != config.epoch {
             let before = std::mem::take(&mut self.expiries);

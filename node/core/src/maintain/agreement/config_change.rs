@@ -20,15 +20,15 @@ use quorate_wire::{
     MaintenanceReply, Response, bulk_load::BulkLoadChange,
 };
 
-use super::version_floors::catalogue_for_epoch;
+use super::strong_version_floors::catalogue_for_epoch;
 use crate::{
     cluster::{buckets::Catalogue, is_ring_member},
-    message::ring::ConfirmEpoch,
+    message::ring_change::ConfirmEpoch,
     replica::OpHandle,
     runtime::{
         context::{Cx, Origin},
-        operation::{Flow, Input, Operation},
-        resend::ResendTimer,
+        operation_table::{Flow, Input, Operation},
+        resend_timer::ResendTimer,
         scatter_gather::Gather,
     },
 };
@@ -68,14 +68,15 @@ impl ConfigChange {
         match change {
             // A new bucket needs no transfer: all its writes go to the owners in both rings.
             BucketChange::Create(_) => {
-                cx.cluster.config.is_changing_placements() && catalogue.find_served(name).is_err()
+                cx.cluster.config.is_changing_placements()
+                    && catalogue.find_active_generation(name).is_err()
             }
             BucketChange::Set(options) => affects_replication(cx, name, options),
-            BucketChange::BulkLoad(BulkLoadChange::Begin { .. }) => {
+            BucketChange::Load(BulkLoadChange::Begin { .. }) => {
                 catalogue.open_bulk_loads().all(|(of, _)| of != name)
             }
             BucketChange::Drop
-            | BucketChange::BulkLoad(
+            | BucketChange::Load(
                 BulkLoadChange::Renew(_)
                 | BulkLoadChange::Swap(_)
                 | BulkLoadChange::Cancel(_)
@@ -83,7 +84,7 @@ impl ConfigChange {
             ) => false,
             BucketChange::CreateIndex(_)
             | BucketChange::DropIndex(_)
-            | BucketChange::BulkLoad(BulkLoadChange::Rollback(_)) => true,
+            | BucketChange::Load(BulkLoadChange::Rollback(_)) => true,
         }
     }
 }
@@ -97,11 +98,15 @@ fn affects_replication(cx: &Cx<'_>, name: &str, options: &BucketOptions) -> bool
         siblings_max: None,
         ..options.clone()
     };
-    let mut catalogue = catalogue_to_change(cx);
+    let mut catalogue = base_bucket_catalogue(cx);
     let limit = cx.cluster.ring.replicas_limit();
-    let before = catalogue.find_served(name);
+    let before = catalogue.find_active_generation(name);
     before.is_ok_and(|before| {
-        catalogue.set(name, &others, limit).ok().as_ref() != Some(&*before.info)
+        catalogue
+            .update_settings(name, &others, limit)
+            .ok()
+            .as_ref()
+            != Some(&*before.info)
     })
 }
 
@@ -111,7 +116,7 @@ pub(super) fn next_epoch(cx: &Cx<'_>) -> RingEpoch {
 
 /// Returns the catalogue that a bucket change edits. While placements change, this is the stored catalogue:
 /// the active one may have only the new replica counts, and writes still need the old counts.
-pub(super) fn catalogue_to_change(cx: &Cx<'_>) -> Catalogue {
+pub(super) fn base_bucket_catalogue(cx: &Cx<'_>) -> Catalogue {
     let config = &cx.cluster.config;
     if config.is_changing_placements()
         && let Ok(stored) = Catalogue::from_bytes(&config.buckets)
@@ -189,9 +194,9 @@ impl ConfigChangeOp {
     /// Responds with an error, or with success if only the follow-up change `WritesStopped` has failed.
     pub(crate) fn reject(&self, cx: &mut Cx<'_>, error: ErrorBody) -> Flow {
         if let ConfigChange::WritesStopped { bucket, .. } = &self.change {
-            return cx.finish(self.origin, Response::Bucket((**bucket).clone()));
+            return cx.finish_with(self.origin, Response::Bucket((**bucket).clone()));
         }
-        cx.fail(self.origin, error)
+        cx.fail_with(self.origin, error)
     }
 
     /// Returns true if the adopted configuration shows that this operation's proposal was chosen.
@@ -221,8 +226,10 @@ impl ConfigChangeOp {
             let nodes = self.unconfirmed_nodes(cx);
             self.confirmations
                 .call_all(cx, nodes, &ConfirmEpoch { epoch });
-            self.confirmations
-                .set_timer(cx, ResendTimer::every(cx.limits.replica_timeout_max / 2));
+            self.confirmations.set_timer(
+                cx,
+                ResendTimer::fixed_interval(cx.limits.replica_timeout_max / 2),
+            );
             return true;
         }
         self.state = ChangeState::Waiting;
@@ -238,19 +245,19 @@ impl ConfigChangeOp {
 
     /// Counts this node as having confirmed the chosen configuration.
     pub(crate) fn confirm_locally(&mut self, cx: &mut Cx<'_>) -> Flow {
-        self.confirmations.record(cx.cluster.me, ());
+        self.confirmations.record_response(cx.cluster.me, ());
         self.reply_if_confirmed(cx)
     }
 
     fn reply_if_confirmed(&mut self, cx: &mut Cx<'_>) -> Flow {
         let ChangeState::Propagating { outcome, epoch } = &self.state else {
-            return self.wait();
+            return self.wait_for_next_timeout();
         };
         if let ChangeResult::Bucket(bucket) = outcome
             && cx
                 .cluster
                 .catalogue
-                .has_stopped_writes_in(&bucket.name, *epoch)
+                .stopped_writes_in_epoch(&bucket.name, *epoch)
             && self.unconfirmed_nodes(cx).is_empty()
         {
             self.change = ConfigChange::WritesStopped {
@@ -258,8 +265,8 @@ impl ConfigChangeOp {
                 epoch: *epoch,
             };
             self.state = ChangeState::Waiting;
-            self.confirmations.restart();
-            return self.wait();
+            self.confirmations.begin_next_round();
+            return self.wait_for_next_timeout();
         }
         let members = cx.cluster.ring.members();
         let confirmed = members
@@ -274,17 +281,17 @@ impl ConfigChangeOp {
                 Response::Access(Box::new(AccessReply {
                     rules: cx.cluster.access.rules().clone(),
                     in_use: Vec::new(),
-                    unconfirmed: cx.cluster.names(self.unconfirmed_nodes(cx)),
+                    unconfirmed: cx.cluster.node_names(self.unconfirmed_nodes(cx)),
                 }))
             }
             ChangeResult::Version if is_confirmed => {
                 Response::Maintenance(MaintenanceReply::Finalize(cx.cluster.version()))
             }
             ChangeResult::Bucket(_) | ChangeResult::Access | ChangeResult::Version => {
-                return self.wait();
+                return self.wait_for_next_timeout();
             }
         };
-        cx.finish(self.origin, response)
+        cx.finish_with(self.origin, response)
     }
 
     fn timeout_error(&self, cx: &Cx<'_>) -> ErrorBody {
@@ -301,7 +308,7 @@ impl ConfigChangeOp {
         let is_bulk_load = matches!(
             self.change,
             ConfigChange::Bucket {
-                change: BucketChange::BulkLoad(_),
+                change: BucketChange::Load(_),
                 ..
             }
         );
@@ -392,12 +399,12 @@ impl Operation for ConfigChangeOp {
             }
             Input::Timeout => self.on_timeout(cx),
             Input::Notice(_) | Input::Cancel | Input::ConfigChanged | Input::GcEpochRaised => {
-                self.wait()
+                self.wait_for_next_timeout()
             }
         }
     }
 
-    fn wait(&self) -> Flow {
-        self.confirmations.wait(self.deadline)
+    fn wait_for_next_timeout(&self) -> Flow {
+        self.confirmations.wait_for_next_timeout(self.deadline)
     }
 }

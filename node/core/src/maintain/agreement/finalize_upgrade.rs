@@ -15,11 +15,11 @@ use quorate_wire::{ErrorBody, ErrorCode, MaintenanceReply, Response, upgrade::ch
 
 use super::config_change::{ChangeResult, ConfigChange, ConfigChangeOp, serving_nodes};
 use crate::{
-    message::call::{AskStatus, RaiseDirectoryVersion},
+    message::rpc::{AskStatus, RaiseDataDirVersion},
     runtime::{
         context::{Cx, Origin},
-        operation::{Flow, Input, Operation},
-        resend::ResendTimer,
+        operation_table::{Flow, Input, Operation},
+        resend_timer::ResendTimer,
         scatter_gather::Gather,
     },
     serve::admin::status::{has_left, recently_departed},
@@ -34,7 +34,7 @@ struct FinalizeOp {
     origin: Origin,
     deadline: Instant,
     releases: Gather<AskStatus>,
-    raise_calls: Gather<RaiseDirectoryVersion>,
+    raise_calls: Gather<RaiseDataDirVersion>,
 }
 
 /// Starts to finalize the upgrade, or responds immediately if it is already finalized.
@@ -43,16 +43,18 @@ pub(crate) fn begin(cx: &mut Cx<'_>, origin: Origin, timeout_ms: u32) {
         let reply = MaintenanceReply::Finalize(cx.cluster.version());
         return cx.reply(origin, Response::Maintenance(reply));
     }
-    let handle = cx.out.new_handle();
+    let handle = cx.out.new_op_handle();
     let mut op = FinalizeOp {
         origin,
-        deadline: cx.cluster.deadline(timeout_ms),
+        deadline: cx.cluster.request_deadline(timeout_ms),
         releases: Gather::new(handle),
-        raise_calls: Gather::secondary(handle),
+        raise_calls: Gather::new_with_separate_ids(handle),
     };
     op.releases.call_all(cx, required_nodes(cx), &AskStatus);
-    op.releases
-        .set_timer(cx, ResendTimer::every(cx.limits.replica_timeout_max / 2));
+    op.releases.set_timer(
+        cx,
+        ResendTimer::fixed_interval(cx.limits.replica_timeout_max / 2),
+    );
     cx.spawn(handle, op);
 }
 
@@ -66,13 +68,13 @@ fn required_nodes(cx: &Cx<'_>) -> BTreeSet<NodeId> {
 }
 
 /// Returns the configuration with the new cluster version. Fails if a node not in `raised` has joined.
-pub(super) fn plan(
+pub(super) fn plan_finalized_config(
     cx: &Cx<'_>,
     raised: &BTreeSet<NodeId>,
 ) -> Result<(ClusterConfig, ChangeResult), ErrorBody> {
     let missing = cx
         .cluster
-        .names(required_nodes(cx).difference(raised).copied());
+        .node_names(required_nodes(cx).difference(raised).copied());
     if !missing.is_empty() {
         let message = format!(
             "finalizing has begun, but {} joined meanwhile. {RETRY_ADVICE}",
@@ -85,33 +87,33 @@ pub(super) fn plan(
 }
 
 impl FinalizeOp {
-    fn check_releases(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn check_node_releases(&mut self, cx: &mut Cx<'_>) -> Flow {
         if cx.now.mono < self.deadline && self.releases.pending().any(|node| cx.cluster.is_up(node))
         {
-            return self.wait();
+            return self.wait_for_next_timeout();
         }
         if let Err(error) = check_releases(self.releases.responses().map(|(_, status)| status)) {
-            return cx.fail(self.origin, error);
+            return cx.fail_with(self.origin, error);
         }
         if !self.releases.is_complete() {
             let message = format!(
                 "cannot finalize the upgrade: no response from {}; nothing was changed. Start every node \
                  with the new release, or remove those that are lost (quorate ring stage remove NODE --dead)",
-                cx.cluster.names(self.releases.pending()).join(", ")
+                cx.cluster.node_names(self.releases.pending()).join(", ")
             );
-            return cx.fail(self.origin, ErrorBody::new(ErrorCode::Unavailable, message));
+            return cx.fail_with(self.origin, ErrorBody::new(ErrorCode::Unavailable, message));
         }
         self.raise_calls.call_all(
             cx,
             self.releases.called_nodes(),
-            &RaiseDirectoryVersion(ClusterVersion::NEWEST),
+            &RaiseDataDirVersion(ClusterVersion::NEWEST),
         );
-        self.wait()
+        self.wait_for_next_timeout()
     }
 
-    fn check_directories(&self, cx: &mut Cx<'_>) -> Flow {
+    fn check_directories_upgraded(&self, cx: &mut Cx<'_>) -> Flow {
         if self.raise_calls.is_complete() {
-            let handle = cx.out.new_handle();
+            let handle = cx.out.new_op_handle();
             let raised = self.raise_calls.called_nodes().collect();
             let op = ConfigChangeOp::new(
                 handle,
@@ -123,12 +125,12 @@ impl FinalizeOp {
             return Flow::Finished;
         }
         if cx.now.mono < self.deadline {
-            return self.wait();
+            return self.wait_for_next_timeout();
         }
-        let unconfirmed = cx.cluster.names(self.raise_calls.pending()).join(", ");
+        let unconfirmed = cx.cluster.node_names(self.raise_calls.pending()).join(", ");
         let message =
             format!("finalizing has begun, but was not confirmed by {unconfirmed}. {RETRY_ADVICE}");
-        cx.fail(
+        cx.fail_with(
             self.origin,
             ErrorBody::new(ErrorCode::UnknownOutcome, message),
         )
@@ -148,17 +150,17 @@ impl Operation for FinalizeOp {
                 }
             }
             Input::Notice(_) | Input::Cancel | Input::ConfigChanged | Input::GcEpochRaised => {
-                return self.wait();
+                return self.wait_for_next_timeout();
             }
         }
         if is_raising {
-            self.check_directories(cx)
+            self.check_directories_upgraded(cx)
         } else {
-            self.check_releases(cx)
+            self.check_node_releases(cx)
         }
     }
 
-    fn wait(&self) -> Flow {
-        self.releases.wait(self.deadline)
+    fn wait_for_next_timeout(&self) -> Flow {
+        self.releases.wait_for_next_timeout(self.deadline)
     }
 }

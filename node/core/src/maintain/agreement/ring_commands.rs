@@ -12,22 +12,22 @@ use quorate_ring::{Change, ChangePlan, ClusterConfig, Phase, RingEpoch};
 use quorate_wire::{Cause, ErrorBody, ErrorCode, Limit, Response, RingRequest, RingStatus};
 
 use super::{
-    Agreement, OperatorRequest,
+    ConfigAgreement, OperatorRequest,
+    ring_change_staging::{Staging, conflict_error, invalid_argument_error},
     ring_status::{plan_reply, ring_status},
-    stage_broadcast::StageBroadcastOp,
-    staging::{Staging, conflict, invalid},
-    version_floors::catalogue_for_epoch,
+    staged_changes_broadcast::StageBroadcastOp,
+    strong_version_floors::catalogue_for_epoch,
 };
 use crate::{
-    effect::outbox::StagedChangesWaiter,
+    effect::outbox::StagedRingChangesWaiter,
     maintain::{
-        lifecycle::directory_state::DirectoryState,
-        progress_reports::{ProgressReports, VotersUp},
+        data_directory::directory_state::DirectoryState,
+        ring_change_reports::{LiveVoterCount, ProgressReports},
     },
-    message::{Principal, ring::RingChangeProgress},
+    message::{Principal, ring_change::RingChangeProgress},
     runtime::{
         context::{Cx, Origin},
-        operation::Operations,
+        operation_table::Operations,
     },
 };
 
@@ -41,7 +41,7 @@ pub(crate) struct RingCommand<'a> {
     pub(crate) principal: &'a Principal,
     pub(crate) deadline: Instant,
     pub(crate) staging: &'a mut Staging,
-    pub(crate) agreement: &'a mut Agreement,
+    pub(crate) agreement: &'a mut ConfigAgreement,
     pub(crate) directory: &'a mut DirectoryState,
     pub(crate) reports: &'a ProgressReports,
     /// This node's own report.
@@ -66,12 +66,14 @@ impl RingCommand<'_> {
             }
             RingRequest::Plan => {
                 let plan = self.staging.plan_ring(cx)?;
-                let reports = self.reports.with_own(cx, self.own_progress);
+                let reports = self.reports.reports_including_own(cx, self.own_progress);
                 let reply = plan_reply(cx, self.staging.staged(), &reports, &plan);
                 cx.reply(self.origin, Response::Plan(Box::new(reply)));
             }
-            RingRequest::Commit { digest, force } => self.commit(cx, digest, force.as_deref())?,
-            RingRequest::Abort => self.abort(cx)?,
+            RingRequest::Commit { digest, force } => {
+                self.commit_plan(cx, digest, force.as_deref())?
+            }
+            RingRequest::Abort => self.abort_ring_change(cx)?,
             RingRequest::Transfers => {
                 cx.reply(self.origin, Response::RingChange(Box::new(self.status(cx))));
             }
@@ -84,19 +86,20 @@ impl RingCommand<'_> {
     }
 
     fn broadcast_staged(&self, cx: &mut Cx<'_>, operations: &mut Operations) {
-        let handle = cx.out.new_handle();
+        let handle = cx.out.new_op_handle();
         let staged = self.staging.staged().to_bytes().into();
         let response = self.status(cx);
         let op = StageBroadcastOp::start(cx, handle, self.origin, staged, response, self.deadline);
         operations.register(handle, op);
         // A member stores the changes when it receives its own broadcast. A non-member receives none.
         if cx.cluster.ring.member(cx.cluster.me).is_none() {
-            self.staging.store(cx, StagedChangesWaiter::Nobody);
+            self.staging
+                .persist_staged_changes(cx, StagedRingChangesWaiter::Nobody);
         }
     }
 
     /// Commits the plan with this digest. `force` is the name of the cluster, if the commit is forced.
-    fn commit(
+    fn commit_plan(
         &mut self,
         cx: &mut Cx<'_>,
         digest: &str,
@@ -108,31 +111,31 @@ impl RingCommand<'_> {
                 "plan {} is out of date: the current plan for ring {} is {}. Run ring plan again",
                 digest, cx.cluster.config.epoch, plan.digest
             );
-            return Err(conflict(message));
+            return Err(conflict_error(message));
         }
         self.check_joiners_empty(cx, &plan)?;
-        self.check_all_switched(cx, &plan)?;
+        self.check_all_on_new_ring(cx, &plan)?;
         let changes = self.staging.staged().changes().map(Change::describe);
         let mut note = changes.collect::<Vec<_>>().join(", ");
         if force.is_some() {
             note = format!("FORCED by {}: {note}", self.principal.name);
         }
         let uuid = |node| self.reports.directory_uuid_of(cx, self.directory, node);
-        let stable = cx.cluster.config.end_change(uuid);
+        let stable = cx.cluster.config.abort_or_complete_change(uuid);
         let next = RingEpoch::new(stable.epoch.get() + 1);
         let epoch = RingEpoch::new(next.get() + force.map_or(0, |_| FORCED_EPOCH_SKIP));
         let mut catalogue = catalogue_for_epoch(cx, epoch);
         catalogue.set_placements(&plan.old, &plan.buckets);
         if force.is_some() {
-            catalogue.record_forced_change(next);
+            catalogue.record_forced_ring_change(next);
         }
         let is_loss = force.is_some() || !plan.dead.is_empty();
         if is_loss {
-            catalogue.raise_floors();
+            catalogue.raise_strong_version_floors();
         }
-        let mut config = plan.begin(&stable, note, uuid);
+        let mut config = plan.starting_config(&stable, note, uuid);
         config.epoch = epoch;
-        if is_loss || !config.ring.rules().is_empty() {
+        if is_loss || !config.ring.placement_rules().is_empty() {
             config.buckets = catalogue.to_bytes().into();
         }
         let voters = self.reports.voters_up(cx, self.directory, &stable);
@@ -151,7 +154,7 @@ impl RingCommand<'_> {
         Ok(())
     }
 
-    fn abort(&mut self, cx: &mut Cx<'_>) -> Result<(), ErrorBody> {
+    fn abort_ring_change(&mut self, cx: &mut Cx<'_>) -> Result<(), ErrorBody> {
         let config = &cx.cluster.config;
         let uuid = |node| self.reports.directory_uuid_of(cx, self.directory, node);
         let Some(aborted) = config.abort_change(uuid) else {
@@ -163,7 +166,7 @@ impl RingCommand<'_> {
                 }
                 Phase::Stable | Phase::Moving => "no ring change is in progress",
             };
-            return Err(conflict(message));
+            return Err(conflict_error(message));
         };
         // Drop this node's proposal to advance the ring change: it would compete with the abort.
         self.agreement.withdraw_background_proposal();
@@ -179,7 +182,7 @@ impl RingCommand<'_> {
         follow_up: Option<ClusterConfig>,
     ) {
         let origin = self.origin;
-        self.agreement.propose_for(
+        self.agreement.propose_for_operator(
             cx,
             OperatorRequest { origin, follow_up },
             config,
@@ -189,17 +192,17 @@ impl RingCommand<'_> {
 
     /// Fails if completing the running ring change is unsafe: a node may still read from the old owners,
     /// which would no longer receive writes.
-    fn check_all_switched(&self, cx: &Cx<'_>, plan: &ChangePlan) -> Result<(), ErrorBody> {
-        let reports = self.reports.with_own(cx, self.own_progress);
+    fn check_all_on_new_ring(&self, cx: &Cx<'_>, plan: &ChangePlan) -> Result<(), ErrorBody> {
+        let reports = self.reports.reports_including_own(cx, self.own_progress);
         let mut behind = self.reports.participants().clone();
         behind.retain(|node| !plan.dead.contains(node) && !reports.contains_key(node));
         if cx.cluster.config.phase != Phase::Switched || behind.is_empty() {
             return Ok(());
         }
-        Err(conflict(format!(
+        Err(conflict_error(format!(
             "the ring change in progress is also waiting for {}. Start that node, or stage \
              remove NODE --dead for it too",
-            cx.cluster.names(behind).join(", ")
+            cx.cluster.node_names(behind).join(", ")
         )))
     }
 
@@ -207,7 +210,7 @@ impl RingCommand<'_> {
     /// quarantines the records that it has not handed off yet, and they may be the only copies.
     fn check_joiners_empty(&self, cx: &Cx<'_>, plan: &ChangePlan) -> Result<(), ErrorBody> {
         let old = &cx.cluster.ring;
-        let reports = self.reports.with_own(cx, self.own_progress);
+        let reports = self.reports.reports_including_own(cx, self.own_progress);
         let is_empty = |node| match reports.get(&node) {
             Some(report) => report.is_cleaned_up,
             None => self.reports.is_empty_nonmember(node),
@@ -217,7 +220,7 @@ impl RingCommand<'_> {
             None => Ok(()),
             Some(member) => Err(ErrorBody {
                 limit: Some(Limit::NotEmpty),
-                ..conflict(format!(
+                ..conflict_error(format!(
                     "{} has left the ring, but has not confirmed handing off all its data: it is \
                      down or still transferring (see quorate ring transfers). Commit again later",
                     member.name
@@ -226,11 +229,11 @@ impl RingCommand<'_> {
         }
     }
 
-    fn check_may_propose(&self, cx: &Cx<'_>, voters: VotersUp) -> Result<(), ErrorBody> {
-        let VotersUp { up, all } = voters;
+    fn check_may_propose(&self, cx: &Cx<'_>, voters: LiveVoterCount) -> Result<(), ErrorBody> {
+        let LiveVoterCount { up, all } = voters;
         if voters.is_majority() {
             if self.agreement.is_proposing() {
-                return Err(conflict(
+                return Err(conflict_error(
                     "another configuration change is being committed; try again",
                 ));
             }
@@ -252,20 +255,20 @@ impl RingCommand<'_> {
     }
 }
 
-fn check_may_force(cx: &Cx<'_>, cluster: &str, voters: VotersUp) -> Result<(), ErrorBody> {
+fn check_may_force(cx: &Cx<'_>, cluster: &str, voters: LiveVoterCount) -> Result<(), ErrorBody> {
     if cluster != cx.cluster.name {
         let message = "to force a change, pass the name of the cluster to --force";
-        return Err(invalid(message));
+        return Err(invalid_argument_error(message));
     }
     if voters.is_majority() {
-        let VotersUp { up, all } = voters;
+        let LiveVoterCount { up, all } = voters;
         let message =
             format!("{up} of {all} members are up, which is a majority: commit without --force");
-        return Err(conflict(message));
+        return Err(conflict_error(message));
     }
     // `forced_by` holds one request, which would complete as soon as the earlier configuration is adopted.
     if cx.out.config_being_stored().is_some() {
-        return Err(conflict(
+        return Err(conflict_error(
             "an earlier configuration change is still being written to disk; this request \
              changed nothing. See quorate ring show",
         ));

@@ -4,14 +4,16 @@ use litemap::LiteMap;
 use quorate_ring::{Change, ChangePlan, NodeId, Phase, ReplicaMove, StagedChanges};
 use quorate_wire::{BucketInfo, PlanMove, PlanNode, RingPlan, RingStatus, TransferRow};
 
-use super::plan_warnings::{PlanWarnings, quorum_changes, replica_bytes, site_losses};
+use super::ring_plan_warnings::{
+    PlanWarnings, describe_quorum_changes, describe_site_loss_impact, estimate_partition_bytes,
+};
 use crate::{
     cluster::is_ring_member,
     maintain::{
-        progress_reports::ProgressReports,
-        transfer::{plan::participants, stall},
+        ring_change_reports::ProgressReports,
+        transfer::{plan::ring_change_participants, stall_reports},
     },
-    message::ring::RingChangeProgress,
+    message::ring_change::RingChangeProgress,
     runtime::context::Cx,
 };
 
@@ -23,7 +25,7 @@ pub(crate) fn ring_status(
     own: &RingChangeProgress,
 ) -> RingStatus {
     let config = &cx.cluster.config;
-    let reports = peers.with_own(cx, own);
+    let reports = peers.reports_including_own(cx, own);
     let mut nodes = config.members_of_both_rings();
     // Leave out a node that has left the ring and reported that it holds no data: it may be
     // switched off, and nothing waits for it.
@@ -34,7 +36,7 @@ pub(crate) fn ring_status(
     let rows = nodes.into_iter().map(|node| {
         let report = reports.get(&node).copied().unwrap_or_default();
         TransferRow {
-            node: cx.cluster.name(node),
+            node: cx.cluster.node_name(node),
             up: cx.cluster.is_up(node),
             adopted: report.epoch == config.epoch.get(),
             done: report.done,
@@ -42,11 +44,13 @@ pub(crate) fn ring_status(
             bytes: report.bytes,
             clean: report.is_cleaned_up,
             progress: report.job,
-            obstacle: cx.cluster.blocking_condition(node),
+            obstacle: cx.cluster.ring_change_blocker(node),
             unreachable_source: report
                 .unreachable_source
-                .map(|source| cx.cluster.name(source)),
-            waits_for: report.stall.map(|cause| stall::describe(cx.cluster, cause)),
+                .map(|source| cx.cluster.node_name(source)),
+            waits_for: report
+                .stall
+                .map(|cause| stall_reports::describe_stall_cause(cx.cluster, cause)),
         }
     });
     RingStatus {
@@ -70,7 +74,7 @@ pub(super) fn plan_reply(
         let member = plan.ring.member(node).or_else(|| config.member(node));
         member.map_or_else(|| node.to_string(), |member| member.name.clone())
     };
-    let bytes = |node: NodeId| replica_bytes(plan, reports, node);
+    let bytes = |node: NodeId| estimate_partition_bytes(plan, reports, node);
     let moves = plan.moves.iter().map(|step| PlanMove {
         partition: step.partition.0,
         from: name(step.from),
@@ -119,12 +123,12 @@ pub(super) fn plan_reply(
         partitions: plan.ring.partitions().count(),
         moves: moves.collect(),
         nodes: nodes.collect(),
-        balance_before_ppm: ppm(plan.imbalance.0),
-        balance_after_ppm: ppm(plan.imbalance.1),
-        moved_share_ppm: ppm(plan.moved_share),
-        minimum_share_ppm: ppm(plan.min_moved_share),
-        quorums: quorum_changes(&cx.cluster.catalogue.list(), &buckets, plan),
-        site_losses: site_losses(&plan.ring, &buckets),
+        balance_before_ppm: to_parts_per_million(plan.imbalance.0),
+        balance_after_ppm: to_parts_per_million(plan.imbalance.1),
+        moved_share_ppm: to_parts_per_million(plan.moved_share),
+        minimum_share_ppm: to_parts_per_million(plan.min_moved_share),
+        quorums: describe_quorum_changes(&cx.cluster.catalogue.list(), &buckets, plan),
+        site_losses: describe_site_loss_impact(&plan.ring, &buckets),
         under_replicated: plan.under_replicated,
         warnings: plan_warnings(cx, reports, plan),
     }
@@ -136,8 +140,8 @@ fn plan_warnings(
     reports: &LiteMap<NodeId, RingChangeProgress>,
     plan: &ChangePlan,
 ) -> Vec<String> {
-    let placements = cx.cluster.catalogue.placements();
-    let mut members = participants(&plan.old, &plan.ring, &placements);
+    let placements = cx.cluster.catalogue.distinct_placements();
+    let mut members = ring_change_participants(&plan.old, &plan.ring, &placements);
     members.retain(|node| !plan.dead.contains(node));
     let down = members
         .iter()
@@ -149,7 +153,7 @@ fn plan_warnings(
         buckets: &planned_buckets(cx, plan),
         down: down.collect(),
         reports,
-        name: &|node| cx.cluster.name(node),
+        name: &|node| cx.cluster.node_name(node),
     };
     let config = &cx.cluster.config;
     let mut warnings = plan.warnings.clone();
@@ -158,15 +162,16 @@ fn plan_warnings(
         warnings.push(format!("this aborts the ring change in progress: {note}"));
     }
     let rebuilt = plan.replicas_per_node.keys().copied();
-    let rebuilt = rebuilt.filter(|node| config.is_suspended(*node) && !plan.dead.contains(node));
-    warnings.extend(cx.cluster.names(rebuilt).iter().map(|name| {
+    let rebuilt =
+        rebuilt.filter(|node| config.is_suspended_for_rebuild(*node) && !plan.dead.contains(node));
+    warnings.extend(cx.cluster.node_names(rebuilt).iter().map(|name| {
         format!(
             "{name} is being rebuilt, and this change would pause the rebuild: consider \
              waiting for the rebuild to finish"
         )
     }));
     warnings.extend(members.iter().filter_map(|&node| {
-        plan_warnings.health_warning(node, cx.cluster.blocking_condition(node)?)
+        plan_warnings.health_warning(node, cx.cluster.ring_change_blocker(node)?)
     }));
     warnings.extend(plan_warnings.warnings());
     warnings
@@ -184,6 +189,6 @@ fn planned_buckets(cx: &Cx<'_>, plan: &ChangePlan) -> Vec<BucketInfo> {
     clippy::cast_sign_loss,
     reason = "shares and balances are small and positive"
 )]
-fn ppm(fraction: f64) -> u64 {
+fn to_parts_per_million(fraction: f64) -> u64 {
     (fraction * 1e6).round() as u64
 }

@@ -4,7 +4,7 @@
 //! Placements need separate trees because they have different replica sets. Two nodes that share a
 //! partition at replication factor 3 do not necessarily share it at replication factor 2.
 
-pub(crate) mod collection_sections;
+pub(crate) mod collection_section_hashes;
 pub(crate) mod forest;
 pub(crate) mod leaf_scan;
 pub(crate) mod leaf_set;

@@ -11,7 +11,7 @@ use super::{
     tree_context::TreeContext,
 };
 use crate::{
-    effect::event::Event,
+    effect::observability_event::Event,
     maintain::anti_entropy::merkle::leaf_scan::LeafScanMode,
     message::{
         RpcId,
@@ -89,10 +89,15 @@ impl AntiEntropy {
                     mode,
                 )
             }
-            TreeMessage::Pull { record_keys } => {
-                Some(PendingResponse::for_pull(cx, from, id, record_keys))
+            TreeMessage::Pull { record_keys } => Some(PendingResponse::start_pull_response(
+                cx,
+                from,
+                id,
+                record_keys,
+            )),
+            TreeMessage::Push { records } => {
+                Some(PendingResponse::start_push_response(from, id, records))
             }
-            TreeMessage::Push { records } => Some(PendingResponse::for_push(from, id, records)),
             TreeMessage::CompareHashes { .. }
             | TreeMessage::Hashes { .. }
             | TreeMessage::Leaves { .. }
@@ -138,13 +143,17 @@ impl AntiEntropy {
         else {
             return;
         };
-        for leaf in suspect_leaves.iter().take(BatchLimits::SAME_SITE.leaves) {
+        for leaf in suspect_leaves
+            .iter()
+            .take(BatchLimits::SAME_SITE_LIMITS.leaves)
+        {
             self.forest
-                .mark_for_rescan((*leaf).min(self.forest.depth().leaves() - 1));
+                .mark_for_rescan((*leaf).min(self.forest.depth().leaf_count() - 1));
         }
         let readiness = if *epoch != cx.cluster.ring.epoch() {
             TreeReadiness::EpochMismatch
-        } else if self.forest.is_comparable(*placement) && !self.rebuild.is_progressing(cx) {
+        } else if self.forest.is_comparable(*placement) && !self.rebuild.is_rebuild_progressing(cx)
+        {
             TreeReadiness::Ready
         } else {
             TreeReadiness::Building

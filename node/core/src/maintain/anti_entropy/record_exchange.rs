@@ -11,12 +11,12 @@ use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 
 use super::{
-    merger::{RecordMerger, SentRecord},
-    request::{PendingRequest, SessionStats, first_timeout},
+    pending_request::{PendingRequest, SessionStats, first_timeout},
+    record_merger::{RecordMerger, SentRecord},
 };
 use crate::{
     message::{
-        ReplicaState, RpcId,
+        ReplicaKeyState, RpcId,
         anti_entropy::{BatchLimits, TreeMessage},
     },
     model::gc_epoch::GcEpoch,
@@ -26,7 +26,7 @@ use crate::{
 };
 
 /// Maximum number of batches in flight.
-const WINDOW_MAX: usize = 4;
+const BATCHES_IN_FLIGHT_MAX: usize = 4;
 /// Number of keys in the first pull, when the record sizes are not known yet.
 const FIRST_PULL_KEYS: usize = 64;
 
@@ -38,7 +38,7 @@ struct RecordSizes {
 }
 
 impl RecordSizes {
-    const fn record(&mut self, record: &Bytes) {
+    const fn observe_record_size(&mut self, record: &Bytes) {
         self.count += 1;
         self.bytes = self.bytes.saturating_add(record.len());
     }
@@ -106,7 +106,7 @@ impl RecordExchange {
 
     /// True if the queue is short enough for the comparison to search for more differences.
     pub(super) fn has_capacity(&self) -> bool {
-        self.pulls.len() + self.pushes.len() < WINDOW_MAX * self.limits.batch_keys
+        self.pulls.len() + self.pushes.len() < BATCHES_IN_FLIGHT_MAX * self.limits.batch_keys
     }
 
     /// True if all records have moved, or were rejected.
@@ -147,7 +147,7 @@ impl RecordExchange {
         cx: &mut Cx<'_>,
         stats: &mut SessionStats,
     ) -> Result<(), &'static str> {
-        self.merger.advance(cx, self.peer, self.task);
+        self.merger.submit_next_batch(cx, self.peer, self.task);
         if self.pulls.is_empty() && self.in_flight.is_empty() && self.merger.is_idle() {
             // These keys' pulled records were rejected before merging, so no job result queued their push.
             self.pushes
@@ -192,11 +192,13 @@ impl RecordExchange {
                 .records_that_fit(batch_bytes - self.push_bytes)
                 .unwrap_or(1);
             let limit = fitting.min(batch_keys - self.push_batch.len());
-            let count = limit.min(cx.limits.keys_per_slice()).min(self.pushes.len());
+            let count = limit
+                .min(cx.limits.keys_per_job_group())
+                .min(self.pushes.len());
             self.reading.extend(self.pushes.drain(..count));
-            cx.batch_jobs(|cx| {
+            cx.batch_replica_jobs(|cx| {
                 for key in &self.reading {
-                    cx.submit_for(Caller::AntiEntropy(self.task), key, Job::Read);
+                    cx.submit_job_for(Caller::AntiEntropy(self.task), key, Job::Read);
                 }
             });
         }
@@ -217,7 +219,7 @@ impl RecordExchange {
     ) -> Result<(), &'static str> {
         let is_quick = cx.now.mono.since(request.sent_at) < first_timeout(cx, self.peer) / 2;
         self.window = if is_quick {
-            WINDOW_MAX.min(self.window + 1)
+            BATCHES_IN_FLIGHT_MAX.min(self.window + 1)
         } else {
             1
         };
@@ -239,14 +241,14 @@ impl RecordExchange {
     fn on_pulled(
         &mut self,
         requested: Vec<RecordKey>,
-        records: Vec<(RecordKey, ReplicaState, GcEpoch)>,
+        records: Vec<(RecordKey, ReplicaKeyState, GcEpoch)>,
         stats: &mut SessionStats,
     ) -> Result<(), &'static str> {
         let mut missing = BTreeSet::from_iter(requested);
         let before = missing.len();
         for (key, state, gc_epoch) in records.into_iter().filter(|(key, ..)| missing.remove(key)) {
-            if let ReplicaState::Present(bytes) = state {
-                self.sizes.record(&bytes);
+            if let ReplicaKeyState::Present(bytes) = state {
+                self.sizes.observe_record_size(&bytes);
                 self.merger.waiting.push_back((key, bytes, gc_epoch));
             } else if !self.queue_push_after_pull(&key) {
                 // The record is gone or unreadable since it was listed. The next pass finds what remains.
@@ -281,7 +283,7 @@ impl RecordExchange {
             stats.moved_keys += u64::from(is_stored);
             stats.behind_keys = stats.behind_keys.saturating_sub(is_repaired.into());
         } else if let JobResult::Read(LocalRecord::Present(stored)) = done {
-            self.sizes.record(&stored.bytes);
+            self.sizes.observe_record_size(&stored.bytes);
             if self.is_batch_full() {
                 // Concurrent reads have filled the batch, so this record goes into the next one.
                 return self.pushes.push_front(key.clone());

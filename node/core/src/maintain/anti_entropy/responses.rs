@@ -6,14 +6,14 @@
 
 use quorate_ring::{NodeId, Placement};
 
-use super::merger::{RecordMerger, SentRecord};
+use super::record_merger::{RecordMerger, SentRecord};
 use super::shared_ranges::batch_limits;
 use super::tree_context::TreeContext;
 use crate::{
     effect::outbox::ScanPurpose,
     maintain::anti_entropy::merkle::leaf_scan::{LeafScan, LeafScanMode},
     message::{
-        Message, ReplicaState, RpcId, TrafficClass,
+        Message, ReplicaKeyState, RpcId, TrafficClass,
         anti_entropy::{
             BatchLimits, DifferingSubtree, KeyRange, SubtreeHash, TreeMessage, TreeReadiness,
         },
@@ -43,7 +43,7 @@ enum PendingWork {
         pending_reads: usize,
         /// How many more bytes of records the response may have.
         bytes_left: usize,
-        records: Vec<(RecordKey, ReplicaState, GcEpoch)>,
+        records: Vec<(RecordKey, ReplicaKeyState, GcEpoch)>,
     },
     Push(RecordMerger),
 }
@@ -58,10 +58,14 @@ pub(super) fn differing_subtrees(
     let shared = trees.shared_ranges.shared_leaves((from, placement));
     let trie = trees.forest.trie(placement);
     let depth = trees.forest.depth();
-    let hash = |prefix| trie.map_or(0, |trie| trie.hash_within(depth.leaf_range(prefix), shared));
+    let hash = |prefix| {
+        trie.map_or(0, |trie| {
+            trie.hash_of_intersection(depth.leaf_range(prefix), shared)
+        })
+    };
     let differing = branches
         .iter()
-        .take(BatchLimits::CROSS_SITE.branches)
+        .take(BatchLimits::CROSS_SITE_LIMITS.branches)
         .filter(|branch| hash(branch.prefix) != branch.hash)
         .map(|branch| DifferingSubtree {
             prefix: branch.prefix,
@@ -95,7 +99,7 @@ impl PendingResponse {
             shared.get(at).is_some_and(|span| span.first <= *leaf)
         };
         let mut leaves: Vec<u32> = leaves.into_iter().filter(ours).collect();
-        leaves.truncate(BatchLimits::CROSS_SITE.leaves);
+        leaves.truncate(BatchLimits::CROSS_SITE_LIMITS.leaves);
         let io_id = cx.out.new_io_id();
         let (scan, command) = LeafScan::start(
             io_id,
@@ -109,7 +113,7 @@ impl PendingResponse {
             send(cx, from, rpc, leaf_scan_reply(scan));
             return None;
         };
-        cx.out.scan(ScanPurpose::Trees, command);
+        cx.out.queue_store_scan(ScanPurpose::Trees, command);
         Some(Self {
             from,
             rpc,
@@ -121,13 +125,13 @@ impl PendingResponse {
     }
 
     /// Starts the response to a peer's request for these records.
-    pub(super) fn for_pull(
+    pub(super) fn start_pull_response(
         cx: &Cx<'_>,
         from: NodeId,
         rpc: RpcId,
         mut record_keys: Vec<RecordKey>,
     ) -> Self {
-        record_keys.truncate(BatchLimits::CROSS_SITE.batch_keys);
+        record_keys.truncate(BatchLimits::CROSS_SITE_LIMITS.batch_keys);
         let work = PendingWork::Pull {
             unread: record_keys.into_iter(),
             pending_reads: 0,
@@ -138,7 +142,7 @@ impl PendingResponse {
     }
 
     /// Starts the response to a peer that has pushed these records.
-    pub(super) fn for_push(from: NodeId, rpc: RpcId, records: Vec<SentRecord>) -> Self {
+    pub(super) fn start_push_response(from: NodeId, rpc: RpcId, records: Vec<SentRecord>) -> Self {
         let mut merger = RecordMerger::default();
         merger.waiting = records.into();
         let work = PendingWork::Push(merger);
@@ -162,10 +166,10 @@ impl PendingResponse {
                 *pending_reads = pending_reads.saturating_sub(1);
                 let state = match done {
                     JobResult::Read(LocalRecord::Present(stored)) => {
-                        ReplicaState::Present(stored.bytes.clone())
+                        ReplicaKeyState::Present(stored.bytes.clone())
                     }
-                    JobResult::Read(LocalRecord::Absent) => ReplicaState::Absent,
-                    JobResult::Read(LocalRecord::Unreadable) => ReplicaState::Unreadable,
+                    JobResult::Read(LocalRecord::Absent) => ReplicaKeyState::Absent,
+                    JobResult::Read(LocalRecord::Unreadable) => ReplicaKeyState::Unreadable,
                     JobResult::Rejected(_)
                     | JobResult::Stored { .. }
                     | JobResult::GcStarted(_)
@@ -173,10 +177,10 @@ impl PendingResponse {
                     | JobResult::Coordinated { .. } => return,
                 };
                 let size = match &state {
-                    ReplicaState::Present(bytes) => bytes.len(),
-                    ReplicaState::Absent | ReplicaState::NotModified | ReplicaState::Unreadable => {
-                        0
-                    }
+                    ReplicaKeyState::Present(bytes) => bytes.len(),
+                    ReplicaKeyState::Absent
+                    | ReplicaKeyState::NotModified
+                    | ReplicaKeyState::Unreadable => 0,
                 };
                 // Leave out records that exceed the response's size limit; the peer asks for them again.
                 // The first record is always included.
@@ -220,11 +224,11 @@ impl PendingResponse {
             &cx.cluster.catalogue,
         ) else {
             for record_key in std::mem::take(&mut scan.corrupt_keys) {
-                cx.submit_for(Caller::Nobody, &record_key, Job::Read);
+                cx.submit_job_for(Caller::Nobody, &record_key, Job::Read);
             }
             return Some(true);
         };
-        cx.out.scan(ScanPurpose::Trees, command);
+        cx.out.queue_store_scan(ScanPurpose::Trees, command);
         Some(false)
     }
 
@@ -239,17 +243,17 @@ impl PendingResponse {
                 ..
             } => {
                 if *pending_reads == 0 && *bytes_left > 0 {
-                    cx.batch_jobs(|cx| {
-                        for record_key in unread.by_ref().take(cx.limits.keys_per_slice()) {
+                    cx.batch_replica_jobs(|cx| {
+                        for record_key in unread.by_ref().take(cx.limits.keys_per_job_group()) {
                             *pending_reads += 1;
-                            cx.submit_for(Caller::AntiEntropy(task), &record_key, Job::Read);
+                            cx.submit_job_for(Caller::AntiEntropy(task), &record_key, Job::Read);
                         }
                     });
                 }
                 *pending_reads == 0
             }
             PendingWork::Push(merger) => {
-                merger.advance(cx, self.from, task);
+                merger.submit_next_batch(cx, self.from, task);
                 merger.is_idle()
             }
         }

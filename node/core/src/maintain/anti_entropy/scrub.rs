@@ -18,14 +18,16 @@ use quorate_wire::JobProgress;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    effect::{api::Moment, event::Event, outbox::Continuation},
+    effect::{node_io::ClockReading, observability_event::Event, outbox::AfterPersistAction},
     message::maintenance::ScrubProgress,
     replica::{Caller, Job, JobResult, Rejection},
     runtime::{
         context::Cx,
-        progress_meter::{ProgressMeter, millionths_below},
+        progress_meter::{ProgressMeter, token_to_millionths},
     },
-    storage::{BucketId, RecordKey, Write, metadata::MetadataFormat, ring::META_SCRUB_KEY},
+    storage::{
+        BucketId, RecordKey, Write, cluster_state::META_SCRUB_KEY, metadata_framing::MetadataFormat,
+    },
 };
 
 /// The task id of the replica jobs with which the scrub rereads corrupt records. Merkle tree
@@ -35,7 +37,7 @@ pub(crate) const REREAD_TASK_ID: u64 = 0;
 const PAGE_PAUSE_MIN: Duration = Duration::from_millis(50);
 /// The progress is stored this often, if it has changed.
 const SAVE_INTERVAL: Duration = Duration::from_secs(10);
-const FORMAT: MetadataFormat = MetadataFormat {
+const CHECKPOINT_FORMAT: MetadataFormat = MetadataFormat {
     magic: *b"QSCR",
     version: 1,
 };
@@ -99,7 +101,8 @@ pub(crate) struct Scrub {
 impl Scrub {
     /// Resumes from the `stored` progress. If that is missing or corrupt, a new pass begins.
     pub(crate) fn new(stored: Option<&Bytes>, now: Instant) -> Self {
-        let parse = |value: &Bytes| rmp_serde::from_slice(FORMAT.decode(value).ok()?).ok();
+        let parse =
+            |value: &Bytes| rmp_serde::from_slice(CHECKPOINT_FORMAT.decode(value).ok()?).ok();
         let checkpoint: ScrubCheckpoint = stored.and_then(parse).unwrap_or_default();
         let ScrubPass {
             bytes, next_token, ..
@@ -110,7 +113,7 @@ impl Scrub {
             passes: 0,
             pass: checkpoint.pass,
             last_pass: checkpoint.last,
-            meter: ProgressMeter::new(now, bytes, millionths_below(next_token)),
+            meter: ProgressMeter::new(now, bytes, token_to_millionths(next_token)),
             checkpoint,
             next_save: now + SAVE_INTERVAL,
             next_page_at: now,
@@ -144,7 +147,7 @@ impl Scrub {
     }
 
     /// Stores the progress periodically, except while corrupt records are waiting to be reread.
-    pub(crate) fn save_if_due(&mut self, cx: &mut Cx<'_>) {
+    pub(crate) fn save_checkpoint_if_due(&mut self, cx: &mut Cx<'_>) {
         if cx.now.mono < self.next_save || !self.is_idle() {
             return;
         }
@@ -157,8 +160,11 @@ impl Scrub {
         };
         if std::mem::replace(&mut self.checkpoint, checkpoint) != checkpoint {
             let bytes = rmp_serde::to_vec(&checkpoint).expect("numbers can be encoded");
-            let write = Write::meta(META_SCRUB_KEY, FORMAT.encode(|out| out.extend(bytes)));
-            cx.out.persist(vec![write], Continuation::Nothing);
+            let write = Write::put_meta(
+                META_SCRUB_KEY,
+                CHECKPOINT_FORMAT.encode(|out| out.extend(bytes)),
+            );
+            cx.out.persist(vec![write], AfterPersistAction::Nothing);
         }
     }
 
@@ -236,7 +242,7 @@ impl Scrub {
         let now = cx.now.mono;
         let tokens = next_token.saturating_sub(std::mem::replace(&mut pass.next_token, next_token));
         self.meter
-            .advance(now, bytes as u64, millionths_below(next_token));
+            .advance(now, bytes as u64, token_to_millionths(next_token));
         if !self.is_requested() {
             self.next_page_at = self
                 .next_page_at
@@ -270,7 +276,7 @@ impl Scrub {
             && let Some(record_key) = self.reread_queue.pop_front()
         {
             self.rereads_in_flight += 1;
-            cx.submit_for(
+            cx.submit_job_for(
                 Caller::AntiEntropy(REREAD_TASK_ID),
                 &record_key,
                 Job::ReadDurable,
@@ -318,7 +324,7 @@ impl Scrub {
     }
 
     /// The progress of the current or last pass.
-    pub(crate) fn progress(&self, now: Moment) -> ScrubProgress {
+    pub(crate) fn progress(&self, now: ClockReading) -> ScrubProgress {
         let last = self.last_pass.as_ref();
         let reported = self.pass.as_ref().or_else(|| last.map(|(pass, _)| pass));
         ScrubProgress {
@@ -328,7 +334,7 @@ impl Scrub {
             passes: self.passes,
             running: self.pass.is_some(),
             progress_ppm: match &self.pass {
-                Some(pass) if !pass.is_scan_complete => millionths_below(pass.next_token),
+                Some(pass) if !pass.is_scan_complete => token_to_millionths(pass.next_token),
                 Some(_) => 1_000_000,
                 None => 0,
             },
@@ -344,14 +350,14 @@ impl Scrub {
 fn pause_after_page(cx: &Cx<'_>, tokens: u64, bytes: usize) -> Duration {
     let (ring, limits) = (&cx.cluster.ring, cx.limits);
     let copies_of = |placement| {
-        ring.site_counts(placement)
+        ring.replicas_per_site(placement)
             .map(|(_, count)| u128::from(count))
             .sum::<u128>()
     };
     let copies = cx
         .cluster
         .catalogue
-        .placements()
+        .distinct_placements()
         .into_iter()
         .map(copies_of)
         .max();
@@ -369,15 +375,15 @@ fn pause_after_page(cx: &Cx<'_>, tokens: u64, bytes: usize) -> Duration {
 mod tests {
     use super::*;
     use crate::{
-        effect::api::Output,
-        node::fixture::{Fixture, record_key, shared},
+        effect::node_io::Output,
+        node::fixture::{Fixture, record_key, shared_state},
     };
 
     #[test]
     fn tree_build_scan_does_not_delay_requested_scrub() {
         let mut scrub = Scrub::new(None, Instant::START);
         scrub.request_pass(Instant::START);
-        scrub.on_scan_complete(&mut shared(3).cx());
+        scrub.on_scan_complete(&mut shared_state(3).cx());
         assert!(scrub.is_due(Instant::START));
     }
 
@@ -385,7 +391,11 @@ mod tests {
     fn scrub_spans_30_days_regardless_of_ring_share() {
         for (members, owned) in [(3, u64::MAX), (6, u64::MAX / 2)] {
             let pages = 10_000;
-            let pause = pause_after_page(&shared(members).cx(), owned / u64::from(pages), 50_000);
+            let pause = pause_after_page(
+                &shared_state(members).cx(),
+                owned / u64::from(pages),
+                50_000,
+            );
             assert_eq!((pause * pages).as_secs().div_ceil(86_400), 30);
         }
     }
@@ -403,21 +413,24 @@ mod tests {
         for _ in 0..3 {
             fixture.restart();
             fixture.advance_ms(12_000);
-            let progress = fixture.node.scrub(false);
+            let progress = fixture.node.start_or_poll_scrub(false);
             assert!(
                 progress.running && reached < progress.progress_ppm,
                 "{progress:?}"
             );
             reached = progress.progress_ppm;
         }
-        let requested_seq = fixture.node.scrub(true).requested;
+        let requested_seq = fixture.node.start_or_poll_scrub(true).requested;
         fixture.advance_ms(50);
-        assert_eq!(fixture.node.scrub(false).fulfilled, requested_seq);
+        assert_eq!(
+            fixture.node.start_or_poll_scrub(false).fulfilled,
+            requested_seq
+        );
     }
 
     #[test]
     fn scrub_warns_once_per_large_collection() {
-        let mut shared = shared(3);
+        let mut shared = shared_state(3);
         let mut scrub = Scrub::new(None, Instant::START);
         scrub.ensure_pass_started(Instant::START);
         for (name, items, warnings) in [
@@ -440,7 +453,7 @@ mod tests {
     #[test]
     fn scrub_waits_for_rereads_of_corrupt_records() {
         for is_corrupt in [false, true] {
-            let mut shared = shared(3);
+            let mut shared = shared_state(3);
             let corrupt = is_corrupt.then(|| record_key(&shared.cluster, "cart"));
             let mut scrub = Scrub::new(None, Instant::START);
             scrub.ensure_pass_started(Instant::START);

@@ -27,13 +27,13 @@ use std::{
 use quorate_gossip::Instant;
 use quorate_ring::{NodeId, Placement};
 
+use super::pending_request::{PendingRequest, SessionStats, first_timeout};
 use super::record_exchange::RecordExchange;
-use super::request::{PendingRequest, SessionStats, first_timeout};
 use super::shared_ranges::batch_limits;
 use super::tree_context::TreeContext;
 use crate::{
     effect::{
-        event::{CoveragePoint, Event},
+        observability_event::{CoveragePoint, Event},
         outbox::ScanPurpose,
     },
     maintain::anti_entropy::merkle::leaf_scan::{LeafScan, LeafScanMode, diff_key_lists},
@@ -47,12 +47,12 @@ use crate::{
     model::gc_epoch::GcEpoch,
     replica::{Caller, Job, JobResult},
     runtime::{
+        background_throttle::{BackgroundJob, TIME_SHARE_FULL, TransferBatchStats},
         context::Cx,
-        governor::{BackgroundJob, SHARE_ALL, TransferStep},
     },
     storage::{
         IoId, RecordKey, ScanResult,
-        merkle_trie::{Depth, MerkleTrie, Prefix},
+        merkle_trie::{Depth, MerkleTrie, TokenPrefix},
     },
 };
 
@@ -62,9 +62,9 @@ const PASSES_MAX: u8 = 4;
 /// not predict the cost of the next comparison, and must not be multiplied into a long repair delay.
 const BACKOFF_READ_TIME_MAX: Duration = Duration::from_millis(100);
 /// Once this many keys differ, a replica is catching up, and the session is throttled like a transfer.
-const CATCH_UP_KEYS: u64 = 1_024;
+const CATCH_UP_THRESHOLD_KEYS: u64 = 1_024;
 /// For throttling a catch-up session, this many bytes of messages count as one transferred record.
-const BYTES_PER_RECORD: usize = 256;
+const THROTTLE_BYTES_PER_RECORD: usize = 256;
 /// The most leaves in a session's first batch. A slow disk could not list the largest batch in time, and
 /// every session would fail. So batches grow by `BATCH_GROWTH` only while the peer lists them fast.
 const BATCH_LEAVES_FIRST: usize = 128;
@@ -89,14 +89,14 @@ pub(super) struct Session {
     batch_leaves: usize,
     exchange: RecordExchange,
     /// Subtrees whose hashes differ, and whose children have not been compared yet.
-    pending_subtrees: Vec<Prefix>,
+    pending_subtrees: Vec<TokenPrefix>,
     /// Leaves whose hashes differ, and whose keys have not been listed yet.
     pending_leaves: Vec<u32>,
     batch: Option<LeafBatch>,
     /// Large leaves to skip because they were compared recently. `None` in a repair requested by an operator.
     backed_off: Option<BTreeSet<u32>>,
     /// The large leaves that this session has compared by subranges.
-    pub(super) subrangeed_leaves: BTreeSet<u32>,
+    pub(super) large_leaves: BTreeSet<u32>,
     /// How long this node's store has read for the session.
     pub(super) read_time: Duration,
     /// True if a differing leaf was skipped because of its backoff.
@@ -154,7 +154,7 @@ impl Session {
     /// Descends one level: sends the hashes of `pending_subtrees`, initially the root. For each hash that
     /// differs, the peer returns the children's hashes. Differing leaves are listed in batches.
     fn compare_hashes(&mut self, cx: &mut Cx<'_>, trees: &mut TreeContext<'_>) -> SessionStatus {
-        if self.continue_batch(trees) {
+        if self.choose_next_range(trees) {
             return SessionStatus::InProgress;
         }
         let batch_limits = self.batch_limits;
@@ -188,7 +188,7 @@ impl Session {
             .map(|prefix| SubtreeHash {
                 prefix,
                 hash: trie.map_or(0, |trie| {
-                    trie.hash_within(self.depth.leaf_range(prefix), shared)
+                    trie.hash_of_intersection(self.depth.leaf_range(prefix), shared)
                 }),
             });
         let message = TreeMessage::CompareHashes {
@@ -216,7 +216,7 @@ impl Session {
         for part in differing {
             for (child, hash) in self.depth.children(part.prefix).zip(&part.hashes) {
                 let span = self.depth.leaf_range(child);
-                let difference = trie.hash_within(span, shared).wrapping_sub(*hash);
+                let difference = trie.hash_of_intersection(span, shared).wrapping_sub(*hash);
                 if difference == 0 {
                     continue;
                 }
@@ -227,12 +227,11 @@ impl Session {
                     wrong.push(child.bits);
                 } else if self.backed_off.as_ref().is_some_and(backs_off) {
                     self.has_skipped = true;
-                } else if self.backed_off.is_none() || !self.subrangeed_leaves.contains(&child.bits)
-                {
+                } else if self.backed_off.is_none() || !self.large_leaves.contains(&child.bits) {
                     self.pending_leaves.push(child.bits);
                     if trees
                         .sections
-                        .boundaries(self.depth.tokens(span))
+                        .boundaries_in_range(self.depth.token_range(span))
                         .nth(1)
                         .is_some()
                     {
@@ -251,7 +250,7 @@ impl Session {
 
     /// Compares this node's and the peer's keys of a range that ends at `until`, as far as both have listed
     /// them. Decides which records to pull and to push.
-    fn compare_keys(&mut self, until: Option<RecordKey>, lists: [KeyListing; 2]) {
+    fn compare_keys(&mut self, until: Option<RecordKey>, lists: [KeyPage; 2]) {
         let Some(batch) = &mut self.batch else {
             return;
         };
@@ -304,7 +303,7 @@ impl Session {
         Self {
             peer: pair.0,
             placement: pair.1,
-            depth: cx.cluster.tree_depth(),
+            depth: cx.cluster.merkle_tree_depth(),
             repair_seq,
             started_at: now,
             stats: SessionStats::default(),
@@ -312,11 +311,11 @@ impl Session {
             batch_limits,
             batch_leaves: BATCH_LEAVES_FIRST.min(batch_limits.leaves / 8),
             exchange: RecordExchange::new(pair.0, id, batch_limits),
-            pending_subtrees: vec![Prefix::ROOT],
+            pending_subtrees: vec![TokenPrefix::ROOT],
             pending_leaves: Vec::new(),
             batch: None,
             backed_off,
-            subrangeed_leaves: BTreeSet::new(),
+            large_leaves: BTreeSet::new(),
             read_time: Duration::ZERO,
             has_skipped: false,
             hash_diffs: BTreeMap::new(),
@@ -385,12 +384,12 @@ impl Session {
         }
         self.needs_another_pass = false;
         self.has_incomplete_scan = false;
-        self.pending_subtrees.push(Prefix::ROOT);
+        self.pending_subtrees.push(TokenPrefix::ROOT);
         SessionStatus::InProgress
     }
 
     /// Chooses the batch's next range to list or to compare by subranges. Returns false if the batch is done.
-    fn continue_batch(&mut self, trees: &mut TreeContext<'_>) -> bool {
+    fn choose_next_range(&mut self, trees: &mut TreeContext<'_>) -> bool {
         let Some(batch) = &mut self.batch else {
             return false;
         };
@@ -416,13 +415,14 @@ impl Session {
                 self.suspect_leaves.push(*leaf);
             }
         }
-        self.suspect_leaves.truncate(BatchLimits::SAME_SITE.leaves);
+        self.suspect_leaves
+            .truncate(BatchLimits::SAME_SITE_LIMITS.leaves);
         // Remember the large leaves so as to skip them, unless corruption left a listing incomplete.
         let ends = batch
             .subrange_leaves
             .iter()
             .flat_map(|subrange_leaves| subrange_leaves.chunk_by(u32::eq));
-        self.subrangeed_leaves.extend(
+        self.large_leaves.extend(
             ends.filter(|ends| ends.len() > 1 && !self.has_incomplete_scan)
                 .map(|ends| ends[0]),
         );
@@ -495,7 +495,7 @@ impl Session {
         ) {
             (scan, Some(command)) => {
                 self.own_scan = Some((io_id, cx.now.mono, scan));
-                cx.out.scan(ScanPurpose::Trees, command);
+                cx.out.queue_store_scan(ScanPurpose::Trees, command);
             }
             (scan, None) => self.on_own_listing(scan),
         }
@@ -515,7 +515,7 @@ impl Session {
                     self.compare_keys(
                         until,
                         [
-                            KeyListing {
+                            KeyPage {
                                 entries,
                                 more,
                                 is_incomplete,
@@ -574,7 +574,7 @@ impl Session {
     }
 
     /// Counts a response's bytes, and throttles the session. Returns the peer's processing time.
-    fn record_response(
+    fn count_response_and_throttle(
         &mut self,
         cx: &mut Cx<'_>,
         request: &PendingRequest,
@@ -586,22 +586,23 @@ impl Session {
         let received = response.estimated_size();
         self.stats.moved_bytes += received as u64;
         // Throttle subrange hashes by time: the response is small, however much the peer had to read.
-        let is_subrangeed = matches!(response, TreeMessage::Subranges { .. });
-        let pause =
-            if is_subrangeed || self.stats.behind_keys + self.stats.moved_keys < CATCH_UP_KEYS {
-                cx.governor
-                    .pause_after_step(BackgroundJob::AntiEntropy, took)
-            } else {
-                let bytes = request.message.estimated_size() + received;
-                let records = (bytes / BYTES_PER_RECORD).min(self.batch_limits.batch_keys);
-                let page = TransferStep {
-                    records,
-                    bytes,
-                    started_at: request.sent_at,
-                    peer_share: SHARE_ALL,
-                };
-                cx.governor.pause_after_transfer(now, page)
+        let has_subrange_hashes = matches!(response, TreeMessage::Subranges { .. });
+        let pause = if has_subrange_hashes
+            || self.stats.behind_keys + self.stats.moved_keys < CATCH_UP_THRESHOLD_KEYS
+        {
+            cx.governor
+                .pause_after_step(BackgroundJob::AntiEntropy, took)
+        } else {
+            let bytes = request.message.estimated_size() + received;
+            let records = (bytes / THROTTLE_BYTES_PER_RECORD).min(self.batch_limits.batch_keys);
+            let page = TransferBatchStats {
+                records,
+                bytes,
+                started_at: request.sent_at,
+                peer_share: TIME_SHARE_FULL,
             };
+            cx.governor.pause_after_transfer(now, page)
+        };
         self.paused_until = self.paused_until.max(Some(now + pause));
         took
     }
@@ -614,7 +615,7 @@ impl Session {
         response: TreeMessage,
     ) -> SessionStatus {
         if let Some(request) = self.exchange.take_request(id) {
-            self.record_response(cx, &request, &response);
+            self.count_response_and_throttle(cx, &request, &response);
             let handled = self
                 .exchange
                 .on_reply(cx, request, response, &mut self.stats);
@@ -623,7 +624,7 @@ impl Session {
         let Some(request) = self.request.take() else {
             return SessionStatus::InProgress;
         };
-        let took = self.record_response(cx, &request, &response);
+        let took = self.count_response_and_throttle(cx, &request, &response);
         if matches!(response, TreeMessage::Leaves { .. }) {
             self.resize_batches(took, first_timeout(cx, self.peer));
         }
@@ -647,7 +648,7 @@ impl Session {
                 is_incomplete,
             } => {
                 if let SessionPhase::ListKeys { theirs, .. } = &mut self.phase {
-                    *theirs = Some(KeyListing {
+                    *theirs = Some(KeyPage {
                         entries,
                         more,
                         is_incomplete,
@@ -726,11 +727,11 @@ impl Session {
             &cx.cluster.catalogue,
         ) {
             self.own_scan = Some((io_id, cx.now.mono, scan));
-            cx.out.scan(ScanPurpose::Trees, command);
+            cx.out.queue_store_scan(ScanPurpose::Trees, command);
             return true;
         }
         for record_key in std::mem::take(&mut scan.corrupt_keys) {
-            cx.submit_for(Caller::Nobody, &record_key, Job::Read);
+            cx.submit_job_for(Caller::Nobody, &record_key, Job::Read);
         }
         self.on_own_listing(scan);
         true
@@ -752,7 +753,7 @@ enum SessionPhase {
     /// Both nodes list the first keys in a range of the batch.
     ListKeys {
         range: KeyRange,
-        theirs: Option<KeyListing>,
+        theirs: Option<KeyPage>,
     },
     /// Both nodes hash the subranges that follow `after`. This node goes first and chooses their ends.
     CompareSubranges {
@@ -763,7 +764,7 @@ enum SessionPhase {
 
 /// The first keys of a range on one node.
 #[derive(Debug)]
-struct KeyListing {
+struct KeyPage {
     entries: Vec<LeafKey>,
     more: bool,
     /// True if corruption has kept the node from listing some of its keys.

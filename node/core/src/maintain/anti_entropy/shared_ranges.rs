@@ -46,7 +46,7 @@ impl SharedRanges {
         true
     }
 
-    pub(super) fn pairs(&self) -> impl Iterator<Item = PairKey> + '_ {
+    pub(super) fn peer_placement_pairs(&self) -> impl Iterator<Item = PairKey> + '_ {
         self.spans_by_pair.keys().copied()
     }
 
@@ -59,15 +59,15 @@ impl SharedRanges {
 /// Returns the batch sizes for comparisons with a peer. Both nodes compute the same sizes.
 pub(super) fn batch_limits(cluster: &Cluster, peer: NodeId) -> BatchLimits {
     if cluster.is_in_remote_site(peer) {
-        BatchLimits::CROSS_SITE
+        BatchLimits::CROSS_SITE_LIMITS
     } else {
-        BatchLimits::SAME_SITE
+        BatchLimits::SAME_SITE_LIMITS
     }
 }
 
 /// True if two nodes compare a partition. Within a site all owners do. Between sites the i-th owner compares
 /// with the i-th, modulo the smaller count, so that a difference crosses only once for each replica.
-fn are_partners(
+fn are_sync_partners(
     ring: &Ring,
     partition: Partition,
     placement: Placement,
@@ -102,7 +102,7 @@ fn spans_by_partner(
         let first = partition.0 << width;
         let end = (partition.0 + 1) << width;
         for &peer in &owners {
-            if peer != me && are_partners(ring, partition, placement, [me, peer]) {
+            if peer != me && are_sync_partners(ring, partition, placement, [me, peer]) {
                 let spans = all.entry(peer).or_default();
                 match spans.last_mut() {
                     Some(last) if last.end == first => last.end = end,
@@ -116,7 +116,7 @@ fn spans_by_partner(
 
 #[cfg(test)]
 mod tests {
-    use quorate_ring::{Member, Partitions};
+    use quorate_ring::{Member, PartitionCount};
 
     use super::*;
 
@@ -124,9 +124,9 @@ mod tests {
     fn each_leaf_is_compared_by_every_pair_of_owners() {
         let names = ["a", "b", "c", "d", "e"];
         let members = names.map(|name| Member::new(name, "127.0.0.1:1", "z", 1).unwrap());
-        let partitions = Partitions::new(64).unwrap();
+        let partitions = PartitionCount::new(64).unwrap();
         let ring = Ring::initial(members.to_vec(), partitions, 1, 5).unwrap();
-        let ids = names.map(NodeId::of_name);
+        let ids = names.map(NodeId::from_name);
         for n in 1..=5_u8 {
             let mut leaves = 0_u64;
             for (at, a) in ids.iter().enumerate() {

@@ -12,12 +12,12 @@ use quorate_wire::SiteLag;
 
 use super::AntiEntropy;
 use crate::{
-    effect::outbox::Continuation,
+    effect::outbox::AfterPersistAction,
     runtime::context::Cx,
-    storage::{Write, metadata::MetadataFormat, ring::META_SITE_SYNC_KEY},
+    storage::{Write, cluster_state::META_SITE_SYNC_KEY, metadata_framing::MetadataFormat},
 };
 
-const FORMAT: MetadataFormat = MetadataFormat {
+const STORAGE_FORMAT: MetadataFormat = MetadataFormat {
     magic: *b"QAGR",
     version: 1,
 };
@@ -34,7 +34,7 @@ pub(crate) struct SiteLags {
 impl SiteLags {
     /// `stored` is the value on disk, if there is one. If it is corrupt, the lags are unknown.
     pub(crate) fn new(stored: Option<&Bytes>, now: Instant) -> Self {
-        let parse = |value: &Bytes| rmp_serde::from_slice(FORMAT.decode(value).ok()?).ok();
+        let parse = |value: &Bytes| rmp_serde::from_slice(STORAGE_FORMAT.decode(value).ok()?).ok();
         Self {
             in_sync_at_ms: stored.and_then(parse).unwrap_or_default(),
             next_save_at: now,
@@ -79,10 +79,10 @@ impl SiteLags {
         self.in_sync_at_ms = in_sync_at_ms;
         let bytes =
             rmp_serde::to_vec(&self.in_sync_at_ms).expect("names and numbers can be encoded");
-        let value = FORMAT.encode(|out| out.extend(bytes));
+        let value = STORAGE_FORMAT.encode(|out| out.extend(bytes));
         cx.out.persist(
-            vec![Write::meta(META_SITE_SYNC_KEY, value)],
-            Continuation::Nothing,
+            vec![Write::put_meta(META_SITE_SYNC_KEY, value)],
+            AfterPersistAction::Nothing,
         );
     }
 }

@@ -7,12 +7,12 @@ use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 use quorate_wire::SiteLag;
 
-use super::{AntiEntropy, PairState, shared_ranges::PairKey};
+use super::{AntiEntropy, PeerSyncState, shared_ranges::PairKey};
 use crate::{
     cluster::Cluster,
     message::{
         Message, RpcId, TrafficClass,
-        anti_entropy::{PeerSyncReport, Roots, TreeMessage},
+        anti_entropy::{MerkleRoots, PeerSyncReport, TreeMessage},
     },
     runtime::context::Cx,
 };
@@ -34,19 +34,19 @@ impl AntiEntropy {
             }
             self.next_tick = now;
         }
-        let body = TreeMessage::Roots(Roots {
-            ready: self.is_ready() && cx.replica.hints().is_complete(),
-            hints: cx.replica.hints().count() as u64,
+        let body = TreeMessage::Roots(MerkleRoots {
+            ready: self.are_trees_built() && cx.replica.hint_index().is_complete(),
+            hints: cx.replica.hint_index().count() as u64,
             repair_seq: self.repair_seq,
-            pairs: self.pair_reports(cx.cluster.me, now),
+            pairs: self.peer_sync_reports(cx.cluster.me, now),
         });
         cx.out
             .send(from, TrafficClass::Control, Message::Tree { id, body });
     }
 
     /// The state of synchronisation with each peer.
-    pub(crate) fn pair_reports(&self, me: NodeId, now: Instant) -> Vec<PeerSyncReport> {
-        let report = |((peer, placement), pair): (&PairKey, &PairState)| {
+    pub(crate) fn peer_sync_reports(&self, me: NodeId, now: Instant) -> Vec<PeerSyncReport> {
+        let report = |((peer, placement), pair): (&PairKey, &PeerSyncState)| {
             let shared = self.shared_ranges.shared_leaves((*peer, *placement));
             let trie = self.forest.trie(*placement);
             let ago = |agreed| u64::try_from(now.since(agreed).as_millis()).unwrap_or(u64::MAX);
@@ -54,7 +54,7 @@ impl AntiEntropy {
                 peer: *peer,
                 placement: *placement,
                 root: trie.map_or(0, |trie| {
-                    trie.hash_within(self.forest.depth().all_leaves(), shared)
+                    trie.hash_of_intersection(self.forest.depth().all_leaves(), shared)
                 }),
                 is_initiator: me < *peer,
                 repair_seq: pair.repair_seq,
@@ -84,7 +84,7 @@ impl AntiEntropy {
 
     /// Returns the replication lag between this node and its peers in each remote site.
     pub(crate) fn site_lags(&self, cluster: &Cluster) -> Vec<SiteLag> {
-        let mut sites: LiteMap<&str, Vec<&PairState>> = LiteMap::new();
+        let mut sites: LiteMap<&str, Vec<&PeerSyncState>> = LiteMap::new();
         for ((peer, _), pair) in self
             .pairs
             .iter()
@@ -92,7 +92,7 @@ impl AntiEntropy {
         {
             sites.entry(cluster.site_of(*peer)).or_default().push(pair);
         }
-        let lag = |(site, pairs): (&str, Vec<&PairState>)| {
+        let lag = |(site, pairs): (&str, Vec<&PeerSyncState>)| {
             let oldest = pairs.iter().map(|pair| pair.in_sync_at).min().flatten();
             SiteLag {
                 site: site.to_owned(),

@@ -11,22 +11,22 @@ use bytes::Bytes;
 use quorate_ring::NodeId;
 
 use crate::{
-    effect::event::Event,
+    effect::observability_event::Event,
     message::{
-        Message, ReplicaState, RpcId,
+        Message, ReplicaKeyState, RpcId,
         anti_entropy::{
             BatchLimits, DifferingSubtree, LeafKey, RecordSummary, TreeMessage, TreeReadiness,
         },
-        fetch::Fetch,
+        fetch_record::Fetch,
     },
     model::{
         gc_epoch::GcEpoch,
-        versions::tests::sample::{dot_allocator, put},
+        versions::tests::fixtures::{dot_allocator, put},
     },
-    node::fixture::{Fixture, node},
+    node::fixture::{Fixture, node_id},
     storage::{
         RecordKey,
-        merkle_trie::{Depth, Prefix},
+        merkle_trie::{Depth, TokenPrefix},
     },
 };
 
@@ -44,7 +44,7 @@ fn peer_response(
     is_incomplete: bool,
 ) -> Result<TreeMessage, Box<TreeMessage>> {
     let leaf = peer_key.map(|entry| Depth::MIN.leaf_of(entry.record_key.token));
-    let hash = |prefix: Prefix| {
+    let hash = |prefix: TokenPrefix| {
         let span = Depth::MIN.leaf_range(prefix);
         u64::from(leaf.is_some_and(|leaf| (span.first..span.end).contains(&leaf)))
     };
@@ -80,7 +80,7 @@ fn run_until_transfer(
         let mut first_transfer = None;
         for (from, (id, request)) in take_tree_messages(fixture) {
             match peer_response(request, peer_key, is_incomplete) {
-                _ if from != node(2) => {}
+                _ if from != node_id(2) => {}
                 Ok(body) => fixture.receive_from(from, Message::Tree { id, body }),
                 Err(transfer) => first_transfer = first_transfer.or(Some((id, *transfer))),
             }
@@ -116,7 +116,7 @@ fn incomplete_peer_listing_triggers_pull() {
 fn session_fails_when_peer_cannot_list_keys() {
     let mut fixture = Fixture::new(3);
     fixture.put("cart", |write| write.w = Some(1));
-    let record = ReplicaState::Present(fixture.read_raw("cart").expect("it is stored"));
+    let record = ReplicaKeyState::Present(fixture.read_raw("cart").expect("it is stored"));
     for _ in 0..20 {
         let (id, transfer) = run_until_transfer(&mut fixture, None, true);
         let body = match transfer {
@@ -125,8 +125,8 @@ fn session_fails_when_peer_cannot_list_keys() {
             },
             _ => TreeMessage::Pushed { failed: 0 },
         };
-        fixture.receive_from(node(2), Message::Tree { id, body });
-        let pairs = fixture.node.view().pair_reports();
+        fixture.receive_from(node_id(2), Message::Tree { id, body });
+        let pairs = fixture.node.view().peer_sync_reports();
         assert!(pairs.iter().all(|pair| pair.agreed_ms_ago.is_none()));
         if pairs
             .iter()
@@ -141,7 +141,10 @@ fn session_fails_when_peer_cannot_list_keys() {
 #[test]
 fn pull_returns_record_larger_than_batch_limit() {
     let mut fixture = Fixture::new(3);
-    let record = fixture.record("cart", &"x".repeat(BatchLimits::SAME_SITE.batch_bytes));
+    let record = fixture.peer_record(
+        "cart",
+        &"x".repeat(BatchLimits::SAME_SITE_LIMITS.batch_bytes),
+    );
     fixture.store_raw("cart", record.clone());
     let record_keys = vec![fixture.record_key("cart")];
     let id = RpcId(7);
@@ -149,10 +152,10 @@ fn pull_returns_record_larger_than_batch_limit() {
     fixture.receive(2, Message::Tree { id, body });
     let records = vec![(
         fixture.record_key("cart"),
-        ReplicaState::Present(record),
+        ReplicaKeyState::Present(record),
         GcEpoch::ZERO,
     )];
-    let response = (node(2), (id, TreeMessage::Pulled { records }));
+    let response = (node_id(2), (id, TreeMessage::Pulled { records }));
     assert!(take_tree_messages(&mut fixture).contains(&response));
 }
 
@@ -171,11 +174,11 @@ fn pulled_record_is_merged_as_sibling() {
     let (id, transfer) = run_until_transfer(&mut fixture, Some(&entry), false);
     let record_keys = vec![record_key.clone()];
     assert_eq!(transfer, TreeMessage::Pull { record_keys });
-    let record = ReplicaState::Present(fixture.record("cart", "theirs"));
+    let record = ReplicaKeyState::Present(fixture.peer_record("cart", "theirs"));
     let records = vec![(record_key, record, GcEpoch::ZERO)];
     let body = TreeMessage::Pulled { records };
     fixture.receive(2, Message::Tree { id, body });
-    let merged = fixture.stored("cart").expect("it is stored");
+    let merged = fixture.stored_record("cart").expect("it is stored");
     assert_eq!(merged.version_set.siblings().len(), 2);
 }
 
@@ -183,7 +186,7 @@ fn pulled_record_is_merged_as_sibling() {
 fn scrub_detects_corruption_and_starts_recovery() {
     let mut fixture = Fixture::new(3);
     fixture.store_raw("cart", Bytes::from_static(b"rotten"));
-    fixture.node.scrub(true);
+    fixture.node.start_or_poll_scrub(true);
     fixture.advance_ms(2_000);
     let is_reported = |event: &Event| matches!(event, Event::Scrubbed { corrupt: 1, .. });
     assert!(fixture.events.iter().any(is_reported));
@@ -211,9 +214,11 @@ fn expired_value_becomes_tombstone_after_clock_skew_margin() {
     fixture.expect_written(put);
     for (ms, expected) in [(5_000, false), (10_000, true)] {
         fixture.advance_ms(ms);
-        fixture.node.scrub(true);
+        fixture.node.start_or_poll_scrub(true);
         fixture.advance_ms(2_000);
-        let record = fixture.stored("session").expect("its dot is still needed");
+        let record = fixture
+            .stored_record("session")
+            .expect("its dot is still needed");
         assert_eq!(record.version_set.is_all_tombstones(), expected);
     }
 }

@@ -1,7 +1,9 @@
 //! Bundles the local Merkle trees and the token ranges shared with peers, for use in comparisons.
 
 use super::shared_ranges::SharedRanges;
-use crate::maintain::anti_entropy::merkle::{collection_sections::Sections, forest::MerkleForest};
+use crate::maintain::anti_entropy::merkle::{
+    collection_section_hashes::Sections, forest::MerkleForest,
+};
 
 /// This node's Merkle trees, and the ranges that it shares with each peer.
 pub(crate) struct TreeContext<'a> {

@@ -3,7 +3,7 @@
 use super::*;
 use crate::{
     node::fixture::Fixture,
-    storage::{Command, gap::Gap},
+    storage::{Command, lost_range::Gap},
 };
 
 /// Returns a node whose cursors have passed the present, with a value that expires in a second.
@@ -16,15 +16,18 @@ fn with_expiring_key() -> Fixture {
 
 fn is_removed(fixture: &Fixture) -> bool {
     fixture
-        .stored("session")
+        .stored_record("session")
         .unwrap()
         .version_set
         .is_all_tombstones()
 }
 
 fn delete_due_rows(fixture: &mut Fixture) {
-    let rows = fixture.table(Table::DueWork).into_iter();
-    fixture.write(rows.map(|(row, _)| due_work::delete(row)).collect());
+    let rows = fixture.table_contents(Table::DueWork).into_iter();
+    fixture.write_to_disk(
+        rows.map(|(row, _)| expiry_gc_schedule::delete_row(row))
+            .collect(),
+    );
 }
 
 #[test]
@@ -34,7 +37,11 @@ fn expiry_finds_row_written_behind_cursor() {
     assert!(!is_removed(&fixture), "a slow clock may still show it");
     fixture.advance_ms(4_000);
     assert!(is_removed(&fixture));
-    assert_eq!(fixture.table(Table::DueWork).len(), 1, "the tombstone's");
+    assert_eq!(
+        fixture.table_contents(Table::DueWork).len(),
+        1,
+        "the tombstone's"
+    );
 }
 
 #[test]
@@ -59,7 +66,7 @@ fn overdue_expiry_skips_pauses_between_pages() {
     fixture.is_disk_full = false;
     let first = (0..10_000).find_map(|_| {
         fixture.advance_ms(1);
-        Some(fixture.node.view().tombstones().0).filter(|count| *count > 0)
+        Some(fixture.node.view().tombstone_counts().0).filter(|count| *count > 0)
     });
     assert_eq!(first, Some(2_000));
 }
@@ -69,10 +76,10 @@ fn stale_due_row_is_deleted_without_expiring_value() {
     let mut fixture = Fixture::new(1);
     fixture.put("session", |_| ());
     let key = fixture.record_key("session");
-    fixture.write(
-        DueKind::ALL
+    fixture.write_to_disk(
+        DueWorkKind::ALL
             .map(|kind| {
-                due_work::put(
+                expiry_gc_schedule::put_row(
                     DueWork {
                         kind,
                         unix_second: 0,
@@ -85,14 +92,14 @@ fn stale_due_row_is_deleted_without_expiring_value() {
     );
     fixture.restart();
     fixture.advance_ms(3_000);
-    assert!(fixture.table(Table::DueWork).is_empty() && !is_removed(&fixture));
+    assert!(fixture.table_contents(Table::DueWork).is_empty() && !is_removed(&fixture));
 }
 
 #[test]
 fn due_rows_are_rebuilt_after_block_loss() {
     let mut fixture = with_expiring_key();
     delete_due_rows(&mut fixture);
-    fixture.node.handle_gaps(vec![Gap {
+    fixture.node.handle_lost_ranges(vec![Gap {
         bucket: None,
         first: 0,
         last: 0,
@@ -107,7 +114,7 @@ fn scrub_restores_missing_row_of_overdue_expiry() {
     delete_due_rows(&mut fixture);
     fixture.advance_ms(40_000);
     assert!(!is_removed(&fixture));
-    fixture.node.scrub(true);
+    fixture.node.start_or_poll_scrub(true);
     fixture.advance_ms(3_000);
     assert!(is_removed(&fixture));
 }
@@ -119,10 +126,10 @@ fn tombstone_count_tracks_deletes_and_survives_restart() {
     for key in 0..600 {
         fixture.delete(&key.to_string(), None);
     }
-    assert_eq!(fixture.node.view().tombstones().0, 600);
+    assert_eq!(fixture.node.view().tombstone_counts().0, 600);
     fixture.restart();
     fixture.advance_ms(3_000);
-    assert_eq!(fixture.node.view().tombstones().0, 600);
+    assert_eq!(fixture.node.view().tombstone_counts().0, 600);
 }
 
 #[test]
@@ -134,13 +141,16 @@ fn mass_expiry_is_purged_in_batches_with_bounded_queue() {
     for key in 0..keys {
         fixture.put(&key.to_string(), |write| write.ttl_ms = Some(1_000));
     }
-    assert_eq!(fixture.table(Table::DueWork).len(), keys);
+    assert_eq!(fixture.table_contents(Table::DueWork).len(), keys);
     fixture.store_log = Some(Vec::new());
     for _ in 0..3_400 {
         fixture.advance_ms(100);
-        assert!(fixture.node.view().tombstones().1 <= gc::CANDIDATES_MAX);
+        assert!(fixture.node.view().tombstone_counts().1 <= gc::CANDIDATES_MAX);
     }
-    assert!(fixture.table(Table::Objects).is_empty() && fixture.table(Table::DueWork).is_empty());
+    assert!(
+        fixture.table_contents(Table::Objects).is_empty()
+            && fixture.table_contents(Table::DueWork).is_empty()
+    );
     let commands = fixture.store_log.iter().flatten();
     let writes = commands
         .filter(|command| matches!(command, Command::Write { .. }))

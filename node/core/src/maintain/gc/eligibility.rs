@@ -14,37 +14,38 @@ use crate::{
 };
 
 /// True if this node holds a hint for any key in this slot.
-pub(crate) fn holds_hint(cx: &Cx<'_>, slot: u8) -> bool {
+pub(crate) fn holds_hint_in_slot(cx: &Cx<'_>, slot: u8) -> bool {
     let first = u64::from(slot) << 56;
-    cx.replica.holds_hint_in(&(first..=first | u64::MAX >> 8))
+    cx.replica
+        .has_hint_in_token_range(&(first..=first | u64::MAX >> 8))
 }
 
 /// Returns the newest time, in unix milliseconds, that is at least `tombstone_age` ago.
-pub(crate) fn cutoff_ms(cx: &Cx<'_>) -> Option<u64> {
+pub(crate) fn tombstone_cutoff_ms(cx: &Cx<'_>) -> Option<u64> {
     let age = u64::try_from(cx.limits.tombstone_age.as_millis()).ok()?;
     cx.estimated_time_ms().checked_sub(age)
 }
 
 /// Returns true if the key was last written at least `tombstone_age` ago, by the cluster's time.
 pub(crate) fn is_past_tombstone_age(cx: &Cx<'_>, touched_at_ms: u64) -> bool {
-    Some(touched_at_ms) <= cutoff_ms(cx)
+    Some(touched_at_ms) <= tombstone_cutoff_ms(cx)
 }
 
 /// True if a record has a value, and enough obsolete version vector entries to be worth a GC round.
-pub(crate) fn has_long_vector(limits: &Limits, state: &VersionSet) -> bool {
+pub(crate) fn has_prunable_version_vector(limits: &Limits, state: &VersionSet) -> bool {
     limits.prunable_actors_min <= state.prunable_actors().len() && !state.is_all_tombstones()
 }
 
 /// Returns the data directories of a key's owners.
-pub(crate) fn owner_directories(cluster: &Cluster, key: &RecordKey) -> Vec<NodeUuid> {
+pub(crate) fn owner_data_directories(cluster: &Cluster, key: &RecordKey) -> Vec<NodeUuid> {
     let owners = cluster.owners(key).into_iter();
     owners
-        .filter_map(|owner| cluster.config.directory(owner))
+        .filter_map(|owner| cluster.config.member_data_dir_id(owner))
         .collect()
 }
 
 /// Returns the record digest and the GC action that a key's first owner should propose now, if any.
-pub(crate) fn proposal(
+pub(crate) fn gc_action_to_propose(
     cx: &Cx<'_>,
     key: &RecordKey,
     state: &VersionSet,
@@ -52,19 +53,18 @@ pub(crate) fn proposal(
     if state.is_all_tombstones() && is_past_tombstone_age(cx, state.modified_at_ms()) {
         return Some((digest(state), GcAction::Purge));
     }
-    match state.rules().compaction() {
+    match state.rules().compaction_kind() {
         RecordCompaction::CompactCounter(counter) => {
-            let directories = owner_directories(cx.cluster, key);
+            let directories = owner_data_directories(cx.cluster, key);
             // A counter's cutoff time can never be lowered again, so it must not come from a wrong clock.
             cx.cluster_time_ms()?;
-            let base = counter.propose_compaction(&directories, cutoff_ms(cx)?)?;
+            let base = counter.propose_compaction(&directories, tombstone_cutoff_ms(cx)?)?;
             Some((
                 counter.compacted_part_hash(&base)?,
                 GcAction::CompactCounter(Box::new(base)),
             ))
         }
-        RecordCompaction::PruneVector => {
-            has_long_vector(cx.limits, state).then(|| (digest(state), GcAction::PruneVector))
-        }
+        RecordCompaction::PruneVector => has_prunable_version_vector(cx.limits, state)
+            .then(|| (digest(state), GcAction::PruneVector)),
     }
 }

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use crate::{
     message::gc::{Candidate, GcAction},
-    storage::{RecordKey, gc_epochs::slot_of},
+    storage::{RecordKey, gc_epochs::slot_of_token},
 };
 
 /// Maximum number of keys that wait for a GC round.
@@ -32,13 +32,13 @@ impl GcQueue {
     }
 
     /// Drops the candidates of a slot. The next pass over the table of due work queues them again.
-    pub(crate) fn forget_slot(&mut self, slot: u8) {
+    pub(crate) fn drop_candidates_in_slot(&mut self, slot: u8) {
         self.count -= self.waiting.remove(&slot).map_or(0, |keys| keys.len());
     }
 
     /// Queues the digest and action to propose for a key, replacing any earlier proposal.
     pub(crate) fn enqueue(&mut self, key: RecordKey, proposal: (u128, GcAction)) {
-        let slot = self.waiting.entry(slot_of(key.token)).or_default();
+        let slot = self.waiting.entry(slot_of_token(key.token)).or_default();
         self.count += usize::from(slot.insert(key, proposal).is_none());
     }
 
@@ -58,13 +58,13 @@ impl GcQueue {
         let mut bytes = 0;
         while taken.len() < keys_max.clamp(1, ROUND_KEYS_MAX)
             && bytes < ROUND_BYTES_MAX
-            && let Some((record_key, (digest, goal))) = keys.pop_first()
+            && let Some((record_key, (digest, action))) = keys.pop_first()
         {
             bytes += record_key.key.len();
             taken.push(Candidate {
                 record_key,
                 digest,
-                action: goal,
+                action,
             });
         }
         if keys.is_empty() {

@@ -14,12 +14,14 @@ use super::{queue::GcQueue, voter::GcVoter};
 use crate::{
     cluster::Cluster,
     effect::{
-        event::{CoveragePoint, Event},
-        notice::InternalEvent,
+        internal_message::InternalEvent,
+        observability_event::{CoveragePoint, Event},
     },
     message::gc::{Candidate, GcAction, GcMessage, GcReadiness},
     model::{gc_epoch::GcEpoch, versions::counter::CompactionRound},
-    runtime::{context::Cx, operation::Reply, resend::ResendTimer, scatter_gather::Gather},
+    runtime::{
+        context::Cx, operation_table::Reply, resend_timer::ResendTimer, scatter_gather::Gather,
+    },
 };
 
 /// Pause between two checks for keys that are due for GC.
@@ -77,12 +79,12 @@ pub(crate) struct TombstoneGc {
     round: Option<GcRound>,
     last_slot: u8,
     next_round_at: Instant,
-    blocker: Option<Blocker>,
+    blocker: Option<BlockingNode>,
 }
 
 /// The node that has blocked the last GC round.
 #[derive(Clone, Copy, Debug)]
-struct Blocker {
+struct BlockingNode {
     node: NodeId,
     reason: &'static str,
     since: Instant,
@@ -144,7 +146,8 @@ impl TombstoneGc {
             return;
         }
         let up = |node: &&NodeId| {
-            **node == cx.cluster.me || cx.cluster.gossip.state(**node) == Some(MemberState::Up)
+            **node == cx.cluster.me
+                || cx.cluster.gossip.member_state(**node) == Some(MemberState::Up)
         };
         if let Some(down) = members.iter().find(|node| !up(node)) {
             self.next_round_at = cx.now.mono + BLOCKED_BACKOFF;
@@ -187,7 +190,7 @@ impl TombstoneGc {
             keys,
             gc_epoch: GcEpoch::ZERO,
             step: GcStep::Vote,
-            calls: Gather::new(cx.out.new_handle()),
+            calls: Gather::new(cx.out.new_op_handle()),
             rejected_keys: BTreeSet::new(),
             started_at: cx.now.mono,
             deadline: cx.now.mono,
@@ -201,7 +204,7 @@ impl TombstoneGc {
         let Some(round) = &mut self.round else {
             return;
         };
-        let Some((from, response)) = round.calls.accept(cx, reply) else {
+        let Some((from, response)) = round.calls.accept_reply(cx, reply) else {
             return;
         };
         let readiness = match (&round.step, response) {
@@ -227,10 +230,11 @@ impl TombstoneGc {
                     let has_promises = cx
                         .cluster
                         .catalogue
-                        .consensus_bucket(record_key.bucket)
+                        .find_strong_bucket(record_key.bucket)
                         .is_some();
                     if round.rejected_keys.insert(key) && has_promises {
-                        cx.out.emit(InternalEvent::NeedsPaxosRound(record_key));
+                        cx.out
+                            .emit_internal(InternalEvent::NeedsPaxosRound(record_key));
                     }
                 }
                 readiness
@@ -248,7 +252,7 @@ impl TombstoneGc {
             }
             return;
         }
-        round.calls.record(from, ());
+        round.calls.record_response(from, ());
         if round.calls.is_complete() {
             self.advance_round(cx);
         }
@@ -276,7 +280,11 @@ impl TombstoneGc {
                 round.begin_step(cx, GcStep::Fence, members.map(|member| member.id));
             }
             GcStep::Fence if round.keys.iter().any(is_counter_compaction) => {
-                round.begin_step(cx, GcStep::VoteAgain, round.owners(is_counter_compaction));
+                round.begin_step(
+                    cx,
+                    GcStep::VoteAgain,
+                    round.owners_of_keys(is_counter_compaction),
+                );
             }
             GcStep::Fence | GcStep::VoteAgain => {
                 // All members now reject older copies of these records, so the owners may delete
@@ -285,7 +293,7 @@ impl TombstoneGc {
                     cx.out
                         .event(Event::Covered(CoveragePoint::CounterCompactionAgreed));
                 }
-                round.begin_step(cx, GcStep::Commit, round.owners(|_| true));
+                round.begin_step(cx, GcStep::Commit, round.owners_of_keys(|_| true));
             }
             GcStep::Commit => self.end_round(cx),
         }
@@ -301,7 +309,7 @@ impl TombstoneGc {
             let network_time = cx.cluster.gossip.round_trip_max() * 3;
             let mut pause = cx
                 .governor
-                .untracked_pause(took.saturating_sub(network_time));
+                .pause_without_accounting(took.saturating_sub(network_time));
             // Throttle less during a backlog: clients are deleting faster than tombstones are purged.
             if self.candidates.has_backlog() {
                 pause = pause.min(took * 3);
@@ -316,7 +324,7 @@ impl TombstoneGc {
             cx.out.event(Event::GcBlocked { node, why: reason });
         }
         let since = same.map_or(cx.now.mono, |blocker| blocker.since);
-        self.blocker = Some(Blocker {
+        self.blocker = Some(BlockingNode {
             node,
             reason,
             since,
@@ -325,13 +333,13 @@ impl TombstoneGc {
 
     /// Returns the node that is blocking garbage collection, if any, and why.
     pub(crate) fn blocker(&self, cluster: &Cluster) -> Option<GcBlocker> {
-        let Blocker {
+        let BlockingNode {
             node,
             reason,
             since,
         } = self.blocker?;
         Some(GcBlocker {
-            node: cluster.name(node),
+            node: cluster.node_name(node),
             reason: reason.to_owned(),
             seconds: cluster.now.mono.since(since).as_secs(),
         })
@@ -346,7 +354,7 @@ impl TombstoneGc {
         };
         if self.candidates.has_backlog() {
             // Otherwise a slot that stays blocked would fill the queue and starve the other slots.
-            self.candidates.forget_slot(round.slot);
+            self.candidates.drop_candidates_in_slot(round.slot);
         } else if !matches!(round.step, GcStep::Commit) {
             let candidates = round.keys.into_iter().map(|key| key.candidate);
             self.candidates.requeue(round.slot, candidates.collect());
@@ -356,7 +364,7 @@ impl TombstoneGc {
 
 impl GcRound {
     /// Returns the owners of the keys that satisfy `filter`.
-    fn owners(&self, filter: impl Fn(&RoundKey) -> bool) -> BTreeSet<NodeId> {
+    fn owners_of_keys(&self, filter: impl Fn(&RoundKey) -> bool) -> BTreeSet<NodeId> {
         let keys = self.keys.iter().filter(|key| filter(key));
         keys.flat_map(|key| &key.owners).copied().collect()
     }
@@ -380,10 +388,13 @@ impl GcRound {
         members: impl IntoIterator<Item = NodeId>,
     ) {
         self.step = step;
-        self.calls.restart();
+        self.calls.begin_next_round();
         for member in members {
-            self.calls
-                .call(cx, member, self.step_request(&self.keys_for_member(member)));
+            self.calls.call(
+                cx,
+                member,
+                self.request_for_current_step(&self.keys_for_member(member)),
+            );
         }
         let slowest = self
             .calls
@@ -396,7 +407,7 @@ impl GcRound {
         self.deadline = cx.now.mono + pause * 10;
     }
 
-    fn step_request(&self, keys: &[usize]) -> GcMessage {
+    fn request_for_current_step(&self, keys: &[usize]) -> GcMessage {
         let epoch = self.epoch;
         let slot = self.slot;
         let gc_epoch = self.gc_epoch;

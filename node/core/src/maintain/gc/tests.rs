@@ -11,31 +11,31 @@ use quorate_ring::{NodeId, NodeUuid, Voter};
 use quorate_wire::{Limit, RingRequest, StagedChange};
 
 use crate::{
-    effect::event::Event,
-    maintain::gc::{CANDIDATES_MAX, proposal},
+    effect::observability_event::Event,
+    maintain::gc::{CANDIDATES_MAX, gc_action_to_propose},
     message::{
         Message, RpcId, WriteAck,
         gc::{Candidate, GcAction, GcMessage, GcReadiness},
         hint::HintMessage,
-        ring::{RingChangeProgress, RingMessage},
+        ring_change::{RingChangeProgress, RingMessage},
     },
     model::{
         gc_epoch::GcEpoch,
         versions::{
             Actor, OpHash, VersionSet,
-            counter::{AckState, Counter, Increment, WindowEnd},
+            counter::{AckState, Counter, Increment, TtlWindowEnd},
             digest,
         },
     },
-    node::fixture::{Fixture, member, node, record},
-    storage::gc_epochs::slot_of,
+    node::fixture::{Fixture, member, node_id, record},
+    storage::gc_epochs::slot_of_token,
 };
 
 /// Returns a node that is the first owner of a deleted key with an old enough tombstone, and the key.
 fn with_tombstone() -> (Fixture, String) {
     let mut fixture = Fixture::new(3);
     fixture.node.shared.cluster.limits.tombstone_age = Duration::ZERO;
-    let key = fixture.key_with(|_, owners| owners[0] == node(1));
+    let key = fixture.find_key(|_, owners| owners[0] == node_id(1));
     let delete = fixture.delete(&key, None);
     fixture.expect_written(delete);
     fixture.take_replicates();
@@ -45,7 +45,7 @@ fn with_tombstone() -> (Fixture, String) {
 /// Queues the key's tombstone, so that a GC round is due.
 fn enqueue_tombstone(fixture: &mut Fixture, key: &str) {
     let record_key = fixture.record_key(key);
-    let record = fixture.stored(key).expect("it has a tombstone");
+    let record = fixture.stored_record(key).expect("it has a tombstone");
     let proposed = (digest(&record.version_set), GcAction::Purge);
     fixture
         .node
@@ -93,7 +93,7 @@ fn fence(fixture: &Fixture, key: &str) -> GcMessage {
     let epoch = fixture.config().epoch;
     GcMessage::Fence {
         epoch,
-        slot: slot_of(fixture.record_key(key).token),
+        slot: slot_of_token(fixture.record_key(key).token),
         gc_epoch: GcEpoch::ZERO.next(epoch),
     }
 }
@@ -104,11 +104,11 @@ const fn fenced(readiness: GcReadiness) -> GcMessage {
 
 /// Returns a GC commit message that deletes the key's current record.
 fn commit(fixture: &Fixture, key: &str) -> GcMessage {
-    let record = fixture.stored(key).expect("it has a tombstone");
+    let record = fixture.stored_record(key).expect("it has a tombstone");
     let epoch = fixture.config().epoch;
     GcMessage::Commit {
         epoch,
-        slot: slot_of(fixture.record_key(key).token),
+        slot: slot_of_token(fixture.record_key(key).token),
         gc_epoch: GcEpoch::ZERO.next(epoch),
         candidates: vec![Candidate {
             record_key: fixture.record_key(key),
@@ -138,9 +138,12 @@ fn gc_purges_tombstone_after_all_votes_and_fences() {
     let mut fences = take_gc_messages(&mut fixture);
     assert_eq!(fences.len(), 2);
     accept_request(&mut fixture, fences.remove(0));
-    assert!(fixture.stored(&key).is_some(), "n3 may merge older records");
+    assert!(
+        fixture.stored_record(&key).is_some(),
+        "n3 may merge older records"
+    );
     accept_request(&mut fixture, fences.remove(0));
-    assert!(fixture.stored(&key).is_none());
+    assert!(fixture.stored_record(&key).is_none());
 }
 
 #[test]
@@ -161,7 +164,7 @@ fn gc_keeps_tombstone_when_owner_votes_no() {
         [],
         "there is nothing to fence"
     );
-    assert!(fixture.stored(&key).is_some());
+    assert!(fixture.stored_record(&key).is_some());
 }
 
 /// Returns a node that has proposed to compact a counter's only shard, written by a fallback, and the
@@ -169,7 +172,7 @@ fn gc_keeps_tombstone_when_owner_votes_no() {
 fn with_fenced_compaction() -> (Fixture, String) {
     let mut fixture = Fixture::new(3);
     fixture.node.shared.cluster.limits.tombstone_age = Duration::ZERO;
-    let key = fixture.key_with(|_, owners| owners[0] == node(1));
+    let key = fixture.find_key(|_, owners| owners[0] == node_id(1));
     let record_key = fixture.record_key(&key);
     let mut counter = Counter::default();
     let actor = Actor {
@@ -180,13 +183,13 @@ fn with_fenced_compaction() -> (Fixture, String) {
         op: OpHash::new(1),
         amount: 5,
     };
-    counter.enter_window(actor, WindowEnd::NEVER);
+    counter.assign_shard_to_window(actor, TtlWindowEnd::NEVER_EXPIRES);
     counter
         .apply_increment(actor, increment, 1, true, 1, |_| AckState::Acknowledged)
         .unwrap();
-    let state = VersionSet::of_counter(counter);
+    let state = VersionSet::from_counter(counter);
     fixture.store_raw(&key, record(&record_key, state.clone()));
-    let proposed = proposal(&fixture.node.shared.cx(), &record_key, &state).unwrap();
+    let proposed = gc_action_to_propose(&fixture.node.shared.cx(), &record_key, &state).unwrap();
     fixture
         .node
         .components
@@ -225,7 +228,7 @@ fn counter_compaction_needs_second_vote_after_fence() {
             agreed: vec![agrees],
         };
         fixture.receive_from(from, Message::Gc { id, body });
-        let state = fixture.stored(&key).unwrap().version_set;
+        let state = fixture.stored_record(&key).unwrap().version_set;
         let counter = state.counter().unwrap();
         assert_eq!(
             (counter.value(), counter.shards.is_empty()),
@@ -237,10 +240,10 @@ fn counter_compaction_needs_second_vote_after_fence() {
 #[test]
 fn down_member_blocks_gc() {
     let (mut fixture, key) = with_tombstone();
-    fixture.stop_peer(node(3));
+    fixture.stop_peer(node_id(3));
     enqueue_tombstone(&mut fixture, &key);
     assert_eq!(take_gc_messages(&mut fixture), []);
-    assert_eq!(blocking_nodes(&fixture), [node(3)]);
+    assert_eq!(blocking_nodes(&fixture), [node_id(3)]);
     fixture.restart_peers();
     fixture.advance_ms(5_000);
     assert!(
@@ -278,7 +281,7 @@ fn staged_nonmember_blocks_gc_until_empty() {
             take_gc_messages(&mut fixture).len(),
             blocking_nodes(&fixture)
         ),
-        (0, vec![node(9)])
+        (0, vec![node_id(9)])
     );
     let empty = RingChangeProgress {
         epoch: fixture.config().epoch.get(),
@@ -309,7 +312,7 @@ fn gc_round_without_responses_is_abandoned_and_retried() {
         .1
         .0;
     assert_ne!(first, last);
-    assert!(fixture.stored(&key).is_some());
+    assert!(fixture.stored_record(&key).is_some());
 }
 
 #[test]
@@ -342,11 +345,11 @@ fn voter_rejects_tombstone_below_minimum_age() {
 #[test]
 fn gc_fence_is_rejected_while_slot_has_hints() {
     let mut fixture = Fixture::new(5);
-    let key = fixture.key(false);
+    let key = fixture.key_by_ownership(false);
     let record_key = fixture.record_key(&key);
     let body = HintMessage::Store {
         epoch: fixture.config().epoch,
-        record: fixture.record(&key, "older"),
+        record: fixture.peer_record(&key, "older"),
         owner: fixture.node.shared.cluster.owners(&record_key)[0],
         key: record_key.clone(),
         gc_epoch: GcEpoch::ZERO,
@@ -370,14 +373,14 @@ fn gc_fence_is_rejected_while_slot_has_hints() {
 fn gc_fence_is_acknowledged_once_durable() {
     let (mut fixture, key) = with_tombstone();
     let request = fence(&fixture, &key);
-    fixture.hold_disk();
+    fixture.hold_disk_completions();
     assert_eq!(send_request(&mut fixture, 2, request), None);
-    fixture.release_disk();
+    fixture.release_disk_completions();
     let response = take_gc_messages(&mut fixture).remove(0).1.1;
     assert_eq!(response, fenced(GcReadiness::Ready));
     fixture.restart();
-    let slot = slot_of(fixture.record_key(&key).token);
-    let gc_epoch = fixture.node.shared.replica.gc_epochs.of_slot(slot);
+    let slot = slot_of_token(fixture.record_key(&key).token);
+    let gc_epoch = fixture.node.shared.replica.gc_epochs.epoch_of_slot(slot);
     assert_eq!(gc_epoch, GcEpoch::ZERO.next(fixture.config().epoch));
 }
 
@@ -413,7 +416,7 @@ fn gc_requests_from_stale_epoch_are_rejected() {
     let request = fence(&fixture, &key);
     let commit_request = commit(&fixture, &key);
     send_request(&mut fixture, 2, request.clone());
-    fixture.adopt(&fixture.config().with_directories(&[], String::new()));
+    fixture.adopt_config(&fixture.config().with_data_dir_ids(&[], String::new()));
     let response = send_request(&mut fixture, 2, request);
     assert_eq!(response, Some(fenced(GcReadiness::MovingData)));
     let done = send_request(&mut fixture, 2, commit_request);
@@ -424,10 +427,14 @@ fn gc_requests_from_stale_epoch_are_rejected() {
 fn member_with_unrecorded_directory_accepts_gc_fence() {
     let (mut fixture, key) = with_tombstone();
     let unnamed = Voter {
-        node: node(1),
+        node: node_id(1),
         uuid: NodeUuid::ANY,
     };
-    fixture.adopt(&fixture.config().with_directories(&[unnamed], String::new()));
+    fixture.adopt_config(
+        &fixture
+            .config()
+            .with_data_dir_ids(&[unnamed], String::new()),
+    );
     let request = fence(&fixture, &key);
     let response = send_request(&mut fixture, 2, request);
     assert_eq!(response, Some(fenced(GcReadiness::Ready)));
@@ -438,12 +445,12 @@ fn gc_voter_limits_concurrent_requests() {
     let (mut fixture, key) = with_tombstone();
     let request = fence(&fixture, &key);
     send_request(&mut fixture, 2, request);
-    let (_, most) = fixture.node.components.gc.voter.usage();
+    let (_, most) = fixture.node.components.gc.voter.task_count_and_limit();
     let keys: Vec<String> = (0..=most).map(|number| number.to_string()).collect();
     for key in &keys {
         fixture.delete(key, None);
     }
-    fixture.hold_disk();
+    fixture.hold_disk_completions();
     let GcMessage::Commit { slot, .. } = commit(&fixture, &key) else {
         unreachable!("the helper returns a commit message");
     };
@@ -454,7 +461,10 @@ fn gc_voter_limits_concurrent_requests() {
         }
         send_request(&mut fixture, 2, commit_request);
     }
-    assert_eq!(fixture.node.components.gc.voter.usage(), (most, most));
+    assert_eq!(
+        fixture.node.components.gc.voter.task_count_and_limit(),
+        (most, most)
+    );
 }
 
 #[test]
@@ -467,16 +477,16 @@ fn write_after_gc_vote_survives_commit() {
     send_request(&mut fixture, 2, request);
     let done = send_request(&mut fixture, 2, commit_request);
     assert_eq!(done, Some(GcMessage::Committed { done: 0 }));
-    assert!(fixture.stored(&key).is_some());
+    assert!(fixture.stored_record(&key).is_some());
 }
 
 #[test]
 fn write_with_stale_gc_epoch_is_reread_and_resent() {
     let mut fixture = Fixture::new(3);
-    let key = fixture.key(true);
+    let key = fixture.key_by_ownership(true);
     let put = fixture.put(&key, |write| write.w = Some(2));
     let (to, id) = fixture.take_replicates()[0];
-    let slot = slot_of(fixture.record_key(&key).token);
+    let slot = slot_of_token(fixture.record_key(&key).token);
     let gc_epoch = GcEpoch::ZERO.next(fixture.config().epoch);
     let body = GcMessage::StaleGcEpoch { slot, gc_epoch };
     fixture.receive_from(to, Message::Gc { id: RpcId(0), body });
@@ -497,7 +507,7 @@ fn repeated_gc_epoch_reports_cause_one_write() {
     let mut fixture = Fixture::new(3);
     let ring = fixture.config().epoch;
     let first = GcEpoch::ZERO.next(ring);
-    fixture.hold_disk();
+    fixture.hold_disk_completions();
     for _ in 0..10 {
         for (slot, gc_epoch) in [(7, first), (7, first.next(ring)), (8, first)] {
             let body = GcMessage::StaleGcEpoch { slot, gc_epoch };
@@ -511,8 +521,9 @@ fn repeated_gc_epoch_reports_cause_one_write() {
 fn blocked_gc_slot_does_not_starve_other_slots() {
     let (mut fixture, key) = with_tombstone();
     fixture.node.shared.cluster.limits.gc_interval = Duration::from_secs(1);
-    let free = slot_of(fixture.record_key(&key).token);
-    let other = fixture.key_with(|key, owners| owners[0] == node(1) && slot_of(key.token) != free);
+    let free = slot_of_token(fixture.record_key(&key).token);
+    let other =
+        fixture.find_key(|key, owners| owners[0] == node_id(1) && slot_of_token(key.token) != free);
     let mut item = fixture.record_key(&other);
     for number in 0..CANDIDATES_MAX {
         item.key = number.to_string().into();
@@ -535,5 +546,5 @@ fn blocked_gc_slot_does_not_starve_other_slots() {
         }
     }
     assert!(!blocking_nodes(&fixture).is_empty());
-    assert!(fixture.stored(&key).is_none());
+    assert!(fixture.stored_record(&key).is_none());
 }

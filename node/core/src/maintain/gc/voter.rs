@@ -9,11 +9,11 @@ use quorate_ring::{NodeId, NodeUuid, Phase, RingEpoch};
 use quorate_wire::Limit;
 
 use super::{
-    eligibility::{holds_hint, is_past_tombstone_age},
+    eligibility::{holds_hint_in_slot, is_past_tombstone_age},
     queue::ROUND_KEYS_MAX,
 };
 use crate::{
-    effect::event::Event,
+    effect::observability_event::Event,
     message::{
         Message, RpcId, TrafficClass,
         gc::{Candidate, GcAction, GcMessage, GcReadiness},
@@ -22,9 +22,11 @@ use crate::{
         gc_epoch::GcEpoch,
         versions::{VersionSet, digest},
     },
-    replica::{Caller, CompactionVote, CorruptionId, GcRequest, Job, JobResult, LocalRecord},
+    replica::{
+        Caller, CorruptionId, CounterCompactionVote, GcRequest, Job, JobResult, LocalRecord,
+    },
     runtime::context::Cx,
-    storage::{RecordKey, identity::lifecycle::Lifecycle},
+    storage::{RecordKey, data_dir_identity::process_state::Lifecycle},
 };
 
 /// Maximum number of GC vote and commit requests that wait for the local replica at a time.
@@ -70,7 +72,7 @@ pub(crate) struct GcVoter {
 
 impl GcVoter {
     /// Returns the number of GC requests in progress, and the limit on that number.
-    pub(crate) fn usage(&self) -> (usize, usize) {
+    pub(crate) fn task_count_and_limit(&self) -> (usize, usize) {
         (self.tasks.len(), TASKS_MAX)
     }
 
@@ -93,20 +95,20 @@ impl GcVoter {
             GcMessage::Vote {
                 slot,
                 candidates,
-                is_second_vote: again,
+                is_second_vote,
                 ..
             } => {
                 // A record corrupted between the two votes may have been replicated without the first vote.
-                let corruption = cx.replica.last_corruption();
-                let is_invalidated =
-                    again && self.corruption_at_vote.get(&(slot, from)) != Some(&corruption);
-                if !again {
+                let corruption = cx.replica.last_corruption_id();
+                let is_invalidated = is_second_vote
+                    && self.corruption_at_vote.get(&(slot, from)) != Some(&corruption);
+                if !is_second_vote {
                     self.corruption_at_vote.insert((slot, from), corruption);
                 }
                 if !is_ready || is_invalidated {
                     let body = GcMessage::Voted {
                         readiness,
-                        gc_epoch: cx.replica.gc_epochs.of_slot(slot),
+                        gc_epoch: cx.replica.gc_epochs.epoch_of_slot(slot),
                         agreed: Vec::new(),
                     };
                     return send(cx, from, id, body);
@@ -116,7 +118,7 @@ impl GcVoter {
                     proposed: candidates.iter().take(ROUND_KEYS_MAX).cloned().collect(),
                     agreed: BTreeSet::new(),
                     min_gc_epoch: 0,
-                    is_second_vote: again,
+                    is_second_vote,
                 };
                 self.submit_key_jobs(cx, from, id, work, candidates);
             }
@@ -128,7 +130,7 @@ impl GcVoter {
             } => {
                 // Delete only if this node has raised its GC epoch for these keys. Otherwise it could merge
                 // an old copy, and bring a deleted value back.
-                if !is_ready || cx.replica.gc_epochs.of_slot(slot) < gc_epoch {
+                if !is_ready || cx.replica.gc_epochs.epoch_of_slot(slot) < gc_epoch {
                     let body = GcMessage::Committed { done: 0 };
                     return send(cx, from, id, body);
                 }
@@ -174,11 +176,13 @@ impl GcVoter {
             let record_key = candidate.record_key;
             let job = match candidate.action {
                 GcAction::CompactCounter(base) if commits => Job::CompactCounter(base),
-                GcAction::CompactCounter(base) => Job::VoteOnCompaction(Box::new(CompactionVote {
-                    base: *base,
-                    part_hash: candidate.digest,
-                    is_first_vote: is_first,
-                })),
+                GcAction::CompactCounter(base) => {
+                    Job::VoteOnCompaction(Box::new(CounterCompactionVote {
+                        base: *base,
+                        part_hash: candidate.digest,
+                        is_first_vote: is_first,
+                    }))
+                }
                 GcAction::Purge | GcAction::PruneVector if commits => Job::Gc(GcRequest {
                     digest: candidate.digest,
                     deletes: candidate.action == GcAction::Purge,
@@ -189,9 +193,9 @@ impl GcVoter {
         });
         let mut jobs = jobs.peekable();
         while jobs.peek().is_some() {
-            cx.batch_jobs(|cx| {
-                for (record_key, job) in jobs.by_ref().take(cx.limits.keys_per_slice()) {
-                    cx.submit_for(Caller::Gc(task), &record_key, job);
+            cx.batch_replica_jobs(|cx| {
+                for (record_key, job) in jobs.by_ref().take(cx.limits.keys_per_job_group()) {
+                    cx.submit_job_for(Caller::Gc(task), &record_key, job);
                 }
             });
         }
@@ -270,7 +274,7 @@ impl GcVoter {
                 gc_epoch: cx
                     .replica
                     .gc_epochs
-                    .of_slot(slot)
+                    .epoch_of_slot(slot)
                     .max(GcEpoch::new(min_gc_epoch)),
                 agreed: proposed
                     .iter()
@@ -284,7 +288,7 @@ impl GcVoter {
 
     /// Checks a GC request to raise the GC epoch of a slot. Returns true if it has to be stored, false if it
     /// is in force already, and `Err` to reject.
-    pub(crate) fn check_fence(
+    pub(crate) fn check_gc_epoch_raise(
         &self,
         cx: &Cx<'_>,
         from: NodeId,
@@ -295,13 +299,13 @@ impl GcVoter {
         if readiness != GcReadiness::Ready {
             return Err(readiness);
         }
-        if holds_hint(cx, slot) {
+        if holds_hint_in_slot(cx, slot) {
             return Err(GcReadiness::HasHints);
         }
         if self.last_fences.get(&slot) == Some(&(from, gc_epoch)) {
             return Ok(false);
         }
-        if gc_epoch <= cx.replica.gc_epochs.of_slot(slot) {
+        if gc_epoch <= cx.replica.gc_epochs.epoch_of_slot(slot) {
             return Err(GcReadiness::StaleGcEpoch);
         }
         Ok(true)
@@ -309,7 +313,7 @@ impl GcVoter {
 
     /// Records that GC initiator `from` has raised the GC epoch of this slot of the key space. Call it once
     /// the new value is on disk.
-    pub(crate) fn record_fence(&mut self, from: NodeId, slot: u8, gc_epoch: GcEpoch) {
+    pub(crate) fn record_gc_epoch_raise(&mut self, from: NodeId, slot: u8, gc_epoch: GcEpoch) {
         self.last_fences.insert(slot, (from, gc_epoch));
     }
 }
@@ -329,7 +333,7 @@ fn agrees_to_gc(cx: &Cx<'_>, local_state: &LocalRecord, candidate: &Candidate) -
         GcAction::CompactCounter(_) => false,
     };
     let epoch = cx.cluster.ring.epoch().get();
-    !stored.record.has_pending_promise()
+    !stored.record.has_pending_paxos_promise()
         && min_gc_epoch_for(cx, &candidate.record_key, version_set) >> 32 <= epoch
         && is_eligible
         && !stored.record.suspect
@@ -341,12 +345,12 @@ fn agrees_to_gc(cx: &Cx<'_>, local_state: &LocalRecord, candidate: &Candidate) -
 /// floor, because a recreated key starts at floor plus GC epoch.
 fn min_gc_epoch_for(cx: &Cx<'_>, record_key: &RecordKey, version_set: &VersionSet) -> u64 {
     let floor = cx.cluster.catalogue.version_floor(record_key.bucket);
-    let timestamp = version_set
+    let paxos_round = version_set
         .ballot()
         .map_or(0, |ballot| ballot.round.sequence.get());
-    version_set
-        .version_number()
-        .map_or(0, |version| floor.gc_epoch_for(version).max(timestamp))
+    version_set.version_number().map_or(0, |version| {
+        floor.min_gc_epoch_for_version(version).max(paxos_round)
+    })
 }
 
 /// Whether this node can take part in garbage collection for an initiator with this ring epoch.

@@ -11,16 +11,18 @@ use quorate_ring::{NodeId, Token};
 use crate::{
     message::{
         handoff::{HANDOFF_RECORDS_MAX, HandoffRecord},
-        range::{PageExtra, RangeKind, RangePage, ReadRange, page_digest},
+        range_read::{PageExtra, RangePage, RangeReadPurpose, ReadRange, page_digest},
     },
     model::key::successor,
     replica::{OpHandle, merkle_hash::RecordHasher},
-    runtime::{context::Cx, operation::Reply, resend::ResendTimer, scatter_gather::Gather},
+    runtime::{
+        context::Cx, operation_table::Reply, resend_timer::ResendTimer, scatter_gather::Gather,
+    },
     storage::scan::{StoreRange, bucket_of, token_of},
 };
 
 /// The most records that an owner scans for one request. Its range may have more records than the batch.
-const SCANNED_MAX: usize = 4 * HANDOFF_RECORDS_MAX;
+const SCANNED_RECORDS_MAX: usize = 4 * HANDOFF_RECORDS_MAX;
 
 /// A record that an owner has not compared yet.
 #[derive(Clone, Debug)]
@@ -52,7 +54,7 @@ pub(super) struct DigestComparison {
 impl DigestComparison {
     pub(super) fn new(handle: OpHandle) -> Self {
         Self {
-            calls: Gather::secondary(handle),
+            calls: Gather::new_with_separate_ids(handle),
             records: LiteMap::new(),
         }
     }
@@ -67,7 +69,7 @@ impl DigestComparison {
         let mut by_owner: LiteMap<NodeId, Vec<HashedRecord>> = LiteMap::new();
         for (position, (copy, owners)) in batch.enumerate() {
             let store_key = copy.key.store_key();
-            let hash = hasher.hash_without_vote(&store_key, &copy.record);
+            let hash = hasher.hash_without_paxos_vote(&store_key, &copy.record);
             let record = HashedRecord {
                 store_key,
                 hash,
@@ -93,7 +95,7 @@ impl DigestComparison {
         let has_one_bucket = records
             .iter()
             .all(|record| bucket_of(&record.store_key) == bucket);
-        let kind = RangeKind::Digest {
+        let kind = RangeReadPurpose::Digest {
             expected: digest(&records),
             only_bucket: has_one_bucket.then_some(bucket),
         };
@@ -102,36 +104,35 @@ impl DigestComparison {
             end: successor(&last.store_key),
         };
         self.calls
-            .call(cx, owner, ReadRange::new(kind, keys, SCANNED_MAX));
+            .call(cx, owner, ReadRange::new(kind, keys, SCANNED_RECORDS_MAX));
         self.records.insert(owner, records);
     }
 
     /// Handles an owner's reply. A rejection confirms nothing, so that owner is sent all its records.
     pub(super) fn on_reply(&mut self, cx: &mut Cx<'_>, reply: Reply) -> Option<ConfirmedRecords> {
-        let (owner, page) = self.calls.accept(cx, reply)?;
-        self.calls.record(owner, ());
+        let (owner, page) = self.calls.accept_reply(cx, reply)?;
+        self.calls.record_response(owner, ());
         let mut records = self.records.remove(&owner)?;
         let RangePage {
-            last_key: stop,
-            extra,
-            ..
+            last_key, extra, ..
         } = page.ok()?;
         let PageExtra::Digest {
             mut hashes,
-            time_share: share,
+            time_share,
         } = extra?
         else {
             return None;
         };
         if hashes != [digest(&records)] {
-            // The owner's scan may have hit its limit in unrelated partitions, so continue after `stop`. Skip
+            // The owner's scan may have hit its limit in unrelated partitions, so continue after `last_key`. Skip
             // the rest of the first partition: if the scan stopped there, sending is cheaper.
-            if let Some(stop) = stop {
+            if let Some(last_key) = last_key {
                 let partitions = cx.cluster.ring.partitions();
-                let partition = |key: &Bytes| partitions.of(Token::new(token_of(key))).0;
+                let partition =
+                    |key: &Bytes| partitions.partition_of_token(Token::new(token_of(key))).0;
                 let first = partition(&records.first()?.store_key);
                 let reached = records.partition_point(|record| {
-                    record.store_key <= stop || partition(&record.store_key) == first
+                    record.store_key <= last_key || partition(&record.store_key) == first
                 });
                 self.send_digest(cx, owner, records.split_off(reached));
             }
@@ -141,7 +142,7 @@ impl DigestComparison {
         Some(ConfirmedRecords {
             owner,
             positions: records.iter().map(|record| record.position).collect(),
-            time_share: share,
+            time_share,
         })
     }
 }

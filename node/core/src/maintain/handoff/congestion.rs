@@ -6,7 +6,8 @@
 //! batch later would overflow the queues again, which is why the batch must shrink.
 
 use crate::{
-    effect::notice::HandoffOutcome, message::handoff::HANDOFF_RECORDS_MAX, model::limits::Limits,
+    effect::internal_message::HandoffOutcome, message::handoff::HANDOFF_RECORDS_MAX,
+    model::limits::Limits,
 };
 
 /// Maximum number of batches in flight.
@@ -26,7 +27,7 @@ impl CongestionWindow {
     }
 
     /// Adjusts the window to the outcomes of a batch.
-    pub(crate) fn record_batch(&mut self, outcomes: &[HandoffOutcome]) {
+    pub(crate) fn adjust_after_batch(&mut self, outcomes: &[HandoffOutcome]) {
         let is_congested = |outcome: &HandoffOutcome| {
             matches!(
                 outcome,
@@ -42,7 +43,7 @@ impl CongestionWindow {
 
     /// How many records the next batch may have; at least 1.
     pub(crate) fn records_max(&self, limits: &Limits) -> usize {
-        self.records.min(limits.keys_per_slice())
+        self.records.min(limits.keys_per_job_group())
     }
 
     /// How many batches may be in flight. Only full-size batches are pipelined.

@@ -11,9 +11,9 @@ use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 use quorate_wire::Limit;
 
-use super::{RECORD_TIMEOUT, record_hash};
+use super::{CLEANUP_STEP_TIMEOUT, record_hash};
 use crate::{
-    effect::{event::Event, notice::Notice},
+    effect::{internal_message::OperationNotice, observability_event::Event},
     message::{
         Message, RpcId, TrafficClass, WriteAck,
         handoff::{HANDOFF_RECORDS_MAX, Handoff, HandoffReceipt, HandoffRecord},
@@ -22,9 +22,9 @@ use crate::{
     replica::{Caller, Job, JobResult, LocalRecord, Merge, OpHandle, Rejection},
     runtime::{
         context::Cx,
-        operation::{Flow, Input, Operation, Operations},
+        operation_table::{Flow, Input, Operation, Operations},
     },
-    storage::{format, gc_epochs::slot_of},
+    storage::{format, gc_epochs::slot_of_token},
 };
 
 /// Maximum number of batches that a node receives concurrently.
@@ -52,7 +52,7 @@ pub(crate) fn begin(
         return;
     }
     let mut op = ReceiveHandoffOp {
-        handle: cx.out.new_handle(),
+        handle: cx.out.new_op_handle(),
         sender,
         id,
         records: batch.records,
@@ -60,12 +60,12 @@ pub(crate) fn begin(
         is_merging: false,
         pending_jobs: 0,
         stale_slots: BTreeSet::new(),
-        deadline: cx.now.mono + RECORD_TIMEOUT,
+        deadline: cx.now.mono + CLEANUP_STEP_TIMEOUT,
     };
     if running.len() >= BATCHES_MAX {
         op.reject_all(Limit::StoreQueueBytes);
     } else {
-        cx.batch_jobs(|cx| op.read_hashed(cx));
+        cx.batch_replica_jobs(|cx| op.read_records_sent_as_hash(cx));
     }
     if op.advance(cx) != Flow::Finished {
         operations.register(op.handle, op);
@@ -89,10 +89,10 @@ struct ReceiveHandoffOp {
 }
 
 impl ReceiveHandoffOp {
-    fn read_hashed(&mut self, cx: &mut Cx<'_>) {
+    fn read_records_sent_as_hash(&mut self, cx: &mut Cx<'_>) {
         for (number, sent) in (0..).zip(&self.records) {
             if sent.hash.is_some() {
-                cx.submit_for(Caller::BulkItem(self.handle, number), &sent.key, Job::Read);
+                cx.submit_job_for(Caller::BulkItem(self.handle, number), &sent.key, Job::Read);
                 self.pending_jobs += 1;
             }
         }
@@ -101,12 +101,12 @@ impl ReceiveHandoffOp {
     fn advance(&mut self, cx: &mut Cx<'_>) -> Flow {
         if self.pending_jobs == 0 && !self.is_merging {
             self.is_merging = true;
-            cx.batch_jobs(|cx| self.merge(cx));
+            cx.batch_replica_jobs(|cx| self.merge(cx));
         }
         if self.pending_jobs > 0 {
-            return self.wait();
+            return self.wait_for_next_timeout();
         }
-        if !cx.may_acknowledge() {
+        if !cx.counts_toward_quorums() {
             self.reject_all(Limit::Unregistered);
         }
         let reply = HandoffReceipt {
@@ -135,18 +135,19 @@ impl ReceiveHandoffOp {
             match format::decode(&sent.key, &record) {
                 Err(_) => {
                     cx.out.event(Event::CorruptMessage { from: self.sender });
-                    *verdict = failed("the record was corrupt on arrival");
+                    *verdict = failure_ack("the record was corrupt on arrival");
                 }
                 Ok(_) if !cx.cluster.is_owned_here(&sent.key) => {
-                    *verdict = failed("this node does not own the key");
+                    *verdict = failure_ack("this node does not own the key");
                 }
                 Ok(decoded) => {
                     let caller = Caller::BulkItem(self.handle, number);
-                    let job = Job::MergeSynced(Merge::of(decoded, record, sent.gc_epoch));
-                    cx.submit_for(caller, &sent.key, job);
+                    let job =
+                        Job::MergeSynced(Merge::from_peer_record(decoded, record, sent.gc_epoch));
+                    cx.submit_job_for(caller, &sent.key, job);
                     // The receipt must carry the version vector that the merge stores, not the one that
                     // was sent.
-                    cx.submit_for(caller, &sent.key, Job::ReadLatest);
+                    cx.submit_job_for(caller, &sent.key, Job::ReadLatest);
                     self.pending_jobs += 2;
                 }
             }
@@ -166,14 +167,14 @@ impl ReceiveHandoffOp {
             {
                 return sent.record.clone_from(&stored.bytes);
             }
-            JobResult::Read(_) => failed("this node lacks the record"),
+            JobResult::Read(_) => failure_ack("this node lacks the record"),
             JobResult::Stored { durable: true } => return,
             JobResult::Stored { durable: false }
             | JobResult::Coordinated { .. }
             | JobResult::GcStarted(_)
             | JobResult::Strong(_) => WriteAck::Stored,
             JobResult::Rejected(Rejection::StaleGcEpoch) => {
-                if self.stale_slots.insert(slot_of(sent.key.token)) {
+                if self.stale_slots.insert(slot_of_token(sent.key.token)) {
                     cx.send_gc_epoch(self.sender, sent.key.token);
                 }
                 WriteAck::Overloaded(Limit::GcEpoch)
@@ -189,7 +190,7 @@ impl ReceiveHandoffOp {
                         from: self.sender,
                     });
                 }
-                WriteAck::Failed(rejection.name())
+                WriteAck::Failed(rejection.wire_name())
             }
         };
         if *verdict == WriteAck::Durable {
@@ -201,7 +202,7 @@ impl ReceiveHandoffOp {
 impl Operation for ReceiveHandoffOp {
     fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
         match input {
-            Input::Notice(Notice::BulkItemDone(number, done)) => {
+            Input::Notice(OperationNotice::BulkItemDone(number, done)) => {
                 self.on_job_done(cx, number as usize, done);
                 self.advance(cx)
             }
@@ -216,15 +217,15 @@ impl Operation for ReceiveHandoffOp {
             | Input::Reply(_)
             | Input::Notice(_)
             | Input::Cancel
-            | Input::GcEpochRaised => self.wait(),
+            | Input::GcEpochRaised => self.wait_for_next_timeout(),
         }
     }
 
-    fn wait(&self) -> Flow {
+    fn wait_for_next_timeout(&self) -> Flow {
         Flow::WaitUntil(self.deadline)
     }
 }
 
-fn failed(reason: &str) -> WriteAck {
+fn failure_ack(reason: &str) -> WriteAck {
     WriteAck::Failed(reason.to_owned())
 }

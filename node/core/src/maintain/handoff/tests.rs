@@ -17,13 +17,13 @@ use crate::{
         Message, RpcId, WriteAck,
         handoff::{Handoff, HandoffReceipt, HandoffRecord},
         hint::HintMessage,
-        ring::RingMessage,
+        ring_change::RingMessage,
     },
     model::{
         gc_epoch::GcEpoch,
-        versions::tests::sample::{dot_allocator, put},
+        versions::tests::fixtures::{dot_allocator, put},
     },
-    node::fixture::{Fixture, moving_config, node, stable_config},
+    node::fixture::{Fixture, node_id, ring_change_config, stable_config},
     storage::Table,
 };
 
@@ -39,7 +39,7 @@ fn with_unowned_keys() -> (Fixture, ClusterConfig, Vec<String>) {
         !config
             .ring
             .owners(token, Placement::new(3))
-            .contains(&node(1))
+            .contains(&node_id(1))
     };
     let keys = (0..10_000).map(|number| format!("key-{number}"));
     let keys = keys.filter(is_unowned).take(200).collect();
@@ -47,7 +47,7 @@ fn with_unowned_keys() -> (Fixture, ClusterConfig, Vec<String>) {
 }
 
 fn take_batches(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, Vec<HandoffRecord>))> {
-    fixture.reject_digests();
+    fixture.reject_digest_requests();
     fixture.take_sent(|message| match message {
         Message::Handoff { id, request, .. } => Some((*id, request.records.clone())),
         _ => None,
@@ -84,9 +84,9 @@ fn run_overloaded_owners(fixture: &mut Fixture) {
 fn former_owner(value: &str) -> Fixture {
     let (mut fixture, config, keys) = with_unowned_keys();
     for key in &keys {
-        fixture.store_raw(key, fixture.record(key, value));
+        fixture.store_raw(key, fixture.peer_record(key, value));
     }
-    fixture.adopt(&config);
+    fixture.adopt_config(&config);
     fixture
 }
 
@@ -100,7 +100,7 @@ fn hand_off(
         let key = key.to_string();
         let mut sent = HandoffRecord {
             key: fixture.record_key(&key),
-            record: fixture.record(&key, "value"),
+            record: fixture.peer_record(&key, "value"),
             hash: None,
             gc_epoch: GcEpoch::ZERO,
         };
@@ -139,32 +139,32 @@ fn handoff_batch_deletes_only_confirmed_records_in_one_write() {
     let mut fixture = former_owner("value");
     let batches = take_batches(&mut fixture);
     assert_eq!(batches.len(), 3);
-    fixture.hold_disk();
+    fixture.hold_disk_completions();
     for (number, (owner, (id, _))) in batches.into_iter().enumerate() {
         let mut verdicts = vec![WriteAck::Durable; 199];
         verdicts[number] = WriteAck::Stored;
         send_receipt(&mut fixture, owner, id, verdicts);
     }
-    fixture.release_one();
+    fixture.release_one_completion();
     assert_eq!(fixture.drop_held_completions(), 0);
-    assert_eq!(fixture.table(Table::Objects).len(), 4);
+    assert_eq!(fixture.table_contents(Table::Objects).len(), 4);
 }
 
 #[test]
 fn owner_stores_handoff_batch_in_one_write() {
     let mut fixture = Fixture::new(3);
-    fixture.hold_disk();
+    fixture.hold_disk_completions();
     hand_off(&mut fixture, 0..200, |_, _| {});
     assert!(take_confirmations(&mut fixture).is_empty());
-    fixture.release_one();
+    fixture.release_one_completion();
     assert_eq!(take_confirmations(&mut fixture), [true; 200]);
 }
 
 #[test]
 fn owner_confirms_hash_only_for_identical_record() {
     let mut fixture = Fixture::new(3);
-    fixture.store_raw("0", fixture.record("0", "value"));
-    fixture.store_raw("1", fixture.record("1", "other"));
+    fixture.store_raw("0", fixture.peer_record("0", "value"));
+    fixture.store_raw("1", fixture.peer_record("1", "other"));
     hand_off(&mut fixture, 0..3, |fixture, sent| {
         sent.hash = Some(record_hash(
             &fixture.node.shared.cluster,
@@ -179,28 +179,28 @@ fn owner_confirms_hash_only_for_identical_record() {
 #[test]
 fn ring_change_cancels_pending_handoff_receipt() {
     let mut fixture = Fixture::new(3);
-    fixture.hold_disk();
-    fixture.adopt(&moving_config(&fixture.config(), &[2, 3, 4]));
+    fixture.hold_disk_completions();
+    fixture.adopt_config(&ring_change_config(&fixture.config(), &[2, 3, 4]));
     hand_off(&mut fixture, 0..3, |_, _| {});
-    fixture.release_disk();
+    fixture.release_disk_completions();
     assert!(take_confirmations(&mut fixture).is_empty());
 }
 
 #[test]
 fn cleanup_rescans_only_after_ring_change_even_if_missed() {
     let (mut fixture, config, keys) = with_unowned_keys();
-    fixture.adopt(&config);
+    fixture.adopt_config(&config);
     // Only a scan would find this record.
-    fixture.store_raw(&keys[0], fixture.record(&keys[0], "value"));
-    let next = |config: &ClusterConfig| config.with_directories(&[], String::new());
-    fixture.adopt(&next(&fixture.config()));
-    fixture.adopt(&next(&next(&fixture.config())));
+    fixture.store_raw(&keys[0], fixture.peer_record(&keys[0], "value"));
+    let next = |config: &ClusterConfig| config.with_data_dir_ids(&[], String::new());
+    fixture.adopt_config(&next(&fixture.config()));
+    fixture.adopt_config(&next(&next(&fixture.config())));
     fixture.restart();
     fixture.advance_ms(2_000);
     assert_eq!(fixture.take_handoffs(), []);
-    let aborted =
-        moving_config(&fixture.config(), &[1, 2, 3]).abort_change(|_| quorate_ring::NodeUuid::ANY);
-    fixture.adopt(&aborted.unwrap());
+    let aborted = ring_change_config(&fixture.config(), &[1, 2, 3])
+        .abort_change(|_| quorate_ring::NodeUuid::ANY);
+    fixture.adopt_config(&aborted.unwrap());
     assert_eq!(fixture.take_handoffs().len(), 3);
 }
 
@@ -219,7 +219,7 @@ fn transfer_share_propagates_and_persists_without_new_epoch() {
     };
     let [_, good, bad] = [set(70), set(60), set(0)];
     assert_eq!(
-        fixture.reply(good),
+        fixture.reply_for(good),
         Some(&Response::Maintenance(MaintenanceReply::TransferShare(60)))
     );
     assert_eq!(fixture.error_code(bad), "invalid_argument");
@@ -242,9 +242,9 @@ fn transfer_share_propagates_and_persists_without_new_epoch() {
 #[test]
 fn cleanup_completes_despite_overloaded_owners() {
     let mut fixture = former_owner("value");
-    assert_eq!(fixture.table(Table::Objects).len(), 200);
+    assert_eq!(fixture.table_contents(Table::Objects).len(), 200);
     run_overloaded_owners(&mut fixture);
-    assert_eq!(fixture.table(Table::Objects).len(), 0);
+    assert_eq!(fixture.table_contents(Table::Objects).len(), 0);
 }
 
 #[test]
@@ -254,14 +254,14 @@ fn hints_reach_new_owners_despite_overload() {
         let body = HintMessage::Store {
             epoch: fixture.config().epoch,
             key: fixture.record_key(key),
-            owner: node(5),
-            record: fixture.record(key, "value"),
+            owner: node_id(5),
+            record: fixture.peer_record(key, "value"),
             gc_epoch: GcEpoch::ZERO,
         };
         fixture.receive(2, Message::Hint { id: RpcId(1), body });
     }
-    fixture.adopt(&config);
-    assert_eq!(fixture.table(Table::Hints).len(), 200);
+    fixture.adopt_config(&config);
+    assert_eq!(fixture.table_contents(Table::Hints).len(), 200);
     run_overloaded_owners(&mut fixture);
-    assert_eq!(fixture.table(Table::Hints).len(), 0);
+    assert_eq!(fixture.table_contents(Table::Hints).len(), 0);
 }

@@ -5,15 +5,15 @@ use quorate_wire::{Limit, frame::RESPONSE_BYTES_MAX};
 
 use super::HintedHandoff;
 use crate::{
-    effect::event::Event,
-    maintain::hints::lookup::{HintLookup, LOOKUPS_MAX},
+    effect::observability_event::Event,
+    maintain::hints::pending_lookups::{HintLookup, LOOKUPS_MAX},
     message::{
         Message, RpcId, TrafficClass, WriteAck,
         hint::{FetchHints, HintCounts, HintMessage, StoredHints},
     },
     model::{gc_epoch::GcEpoch, versions::VersionSet},
     replica::{Caller, Job, JobResult, LocalRecord, Location, Merge},
-    runtime::{context::Cx, operation::Operations},
+    runtime::{context::Cx, operation_table::Operations},
     storage::{RecordKey, format},
 };
 
@@ -38,14 +38,21 @@ impl HintedHandoff {
                 gc_epoch,
                 ..
             } => {
-                store_hint(cx, from, id, Location::hint(key, owner), &record, gc_epoch);
+                store_hint(
+                    cx,
+                    from,
+                    id,
+                    Location::hint_for_owner(key, owner),
+                    &record,
+                    gc_epoch,
+                );
             }
             HintMessage::Fetch(FetchHints { key }) => {
                 self.on_fetch_hints(cx, from, id, &key);
             }
             HintMessage::Count => {
                 let body = HintMessage::Counted(HintCounts {
-                    complete: cx.replica.hints().is_complete(),
+                    complete: cx.replica.hint_index().is_complete(),
                     by_owner: self.totals_by_owner(cx.cluster, cx.replica),
                 });
                 let message = Message::Hint { id, body };
@@ -58,7 +65,7 @@ impl HintedHandoff {
     }
 
     fn on_fetch_hints(&mut self, cx: &mut Cx<'_>, from: NodeId, id: RpcId, record_key: &RecordKey) {
-        let index = cx.replica.hints();
+        let index = cx.replica.hint_index();
         let owners = index.owners_hinted_for(record_key);
         let is_overloaded = self.lookups.pending.len() >= LOOKUPS_MAX;
         let lookup = HintLookup {
@@ -78,7 +85,11 @@ impl HintedHandoff {
         self.lookups.pending.insert(number, lookup);
         for owner in owners {
             let caller = Caller::HintLookup(number);
-            cx.submit_for(caller, Location::hint(record_key.clone(), owner), Job::Read);
+            cx.submit_job_for(
+                caller,
+                Location::hint_for_owner(record_key.clone(), owner),
+                Job::Read,
+            );
         }
     }
 
@@ -136,8 +147,8 @@ fn store_hint(
             WriteAck::Overloaded(limit)
         }
         Ok(decoded) => {
-            let job = Job::Merge(Merge::of(decoded, record.clone(), gc_epoch));
-            cx.submit_for(Caller::Peer(from, id), hint, job);
+            let job = Job::Merge(Merge::from_peer_record(decoded, record.clone(), gc_epoch));
+            cx.submit_job_for(Caller::Peer(from, id), hint, job);
             return;
         }
     };

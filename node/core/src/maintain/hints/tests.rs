@@ -10,21 +10,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_ring::{NodeId, Placement, Token};
 
 use crate::{
-    effect::api::HostStatus,
+    effect::node_io::HostStatus,
     message::{
         Message, RpcId, WriteAck,
         handoff::{Handoff, HandoffRecord},
         hint::{FetchHints, HintMessage, StoredHints},
-        ring::RingMessage,
+        ring_change::RingMessage,
     },
     model::{
         gc_epoch::GcEpoch,
         versions::{
             VersionVector,
-            tests::sample::{dot_allocator, put},
+            tests::fixtures::{dot_allocator, put},
         },
     },
-    node::fixture::{Fixture, node, record, stable_config},
+    node::fixture::{Fixture, node_id, record, stable_config},
 };
 
 /// Returns a node that keeps a hint for `key`, and the replica that the hint is meant for.
@@ -34,7 +34,7 @@ fn hint_holder(key: &str) -> (Fixture, NodeId) {
     let owner = fixture.node.shared.cluster.owners(&record_key)[0];
     let body = HintMessage::Store {
         epoch: fixture.node.view().config().epoch,
-        record: fixture.record(key, "kept"),
+        record: fixture.peer_record(key, "kept"),
         key: record_key,
         owner,
         gc_epoch: GcEpoch::ZERO,
@@ -45,7 +45,7 @@ fn hint_holder(key: &str) -> (Fixture, NodeId) {
         Message::Replicated { verdict, .. } => Some(verdict.clone()),
         _ => None,
     });
-    assert_eq!(stored, [(node(2), WriteAck::Durable)]);
+    assert_eq!(stored, [(node_id(2), WriteAck::Durable)]);
     (fixture, owner)
 }
 
@@ -80,7 +80,7 @@ fn hint_count(fixture: &Fixture) -> usize {
 
 #[test]
 fn hint_is_deleted_after_durable_receipt() {
-    let key = Fixture::new(5).key(false);
+    let key = Fixture::new(5).key_by_ownership(false);
     let (mut fixture, owner) = hint_holder(&key);
     assert_eq!(hint_count(&fixture), 1);
     let to = deliver(&mut fixture, &hint_vector());
@@ -90,9 +90,9 @@ fn hint_is_deleted_after_durable_receipt() {
 
 #[test]
 fn departed_node_is_clean_only_after_delivering_hints() {
-    let key = Fixture::new(5).key(false);
+    let key = Fixture::new(5).key_by_ownership(false);
     let (mut fixture, _) = hint_holder(&key);
-    fixture.adopt(&stable_config(&fixture.config(), &[2, 3, 4, 5]));
+    fixture.adopt_config(&stable_config(&fixture.config(), &[2, 3, 4, 5]));
     fixture.advance_ms(5_000);
     assert!(!fixture.node.view().ring_change_progress().is_cleaned_up);
     fixture.take_handoffs();
@@ -103,7 +103,7 @@ fn departed_node_is_clean_only_after_delivering_hints() {
 
 #[test]
 fn hint_is_kept_when_receipt_lacks_its_versions() {
-    let key = Fixture::new(5).key(false);
+    let key = Fixture::new(5).key_by_ownership(false);
     let (mut fixture, _) = hint_holder(&key);
     deliver(&mut fixture, &VersionVector::new());
     assert_eq!(hint_count(&fixture), 1, "it is delivered again");
@@ -112,13 +112,13 @@ fn hint_is_kept_when_receipt_lacks_its_versions() {
 #[test]
 fn node_rejects_hint_for_itself() {
     let mut fixture = Fixture::new(5);
-    let key = fixture.key(true);
+    let key = fixture.key_by_ownership(true);
     let record_key = fixture.record_key(&key);
     let body = HintMessage::Store {
         epoch: fixture.node.view().config().epoch,
-        record: fixture.record(&key, "kept"),
+        record: fixture.peer_record(&key, "kept"),
         key: record_key,
-        owner: node(1),
+        owner: node_id(1),
         gc_epoch: GcEpoch::ZERO,
     };
     fixture.receive(2, Message::Hint { id: RpcId(1), body });
@@ -127,7 +127,7 @@ fn node_rejects_hint_for_itself() {
 
 #[test]
 fn hint_updated_during_delivery_is_kept() {
-    let key = Fixture::new(5).key(false);
+    let key = Fixture::new(5).key_by_ownership(false);
     let (mut fixture, owner) = hint_holder(&key);
     fixture.advance_ms(500);
     let (to, id) = fixture.take_handoffs()[0];
@@ -147,7 +147,7 @@ fn hint_updated_during_delivery_is_kept() {
 
 #[test]
 fn hint_delivery_backs_off_for_unresponsive_owner() {
-    let key = Fixture::new(5).key(false);
+    let key = Fixture::new(5).key_by_ownership(false);
     let (mut fixture, _) = hint_holder(&key);
     let attempts = |fixture: &mut Fixture| {
         fixture.advance_ms(60_000);
@@ -161,7 +161,7 @@ fn hint_delivery_backs_off_for_unresponsive_owner() {
 
 #[test]
 fn hint_delivery_waits_until_owner_is_up() {
-    let key = Fixture::new(5).key(false);
+    let key = Fixture::new(5).key_by_ownership(false);
     let (mut fixture, owner) = hint_holder(&key);
     fixture.stop_peer(owner);
     fixture.take_handoffs();
@@ -174,7 +174,7 @@ fn hint_delivery_waits_until_owner_is_up() {
 
 #[test]
 fn hints_are_delivered_after_restart_without_traffic() {
-    let key = Fixture::new(5).key(false);
+    let key = Fixture::new(5).key_by_ownership(false);
     let (mut fixture, owner) = hint_holder(&key);
     fixture.restart();
     assert_eq!(deliver(&mut fixture, &hint_vector()), [owner]);
@@ -191,15 +191,15 @@ fn hint_for_departed_node_goes_to_all_owners() {
             .owners(Token::new(token), Placement::new(3))
             .to_vec()
     };
-    let key = fixture.key_with(|record_key, before| {
-        before[0] == node(5) && !owners(record_key.token).contains(&node(1))
+    let key = fixture.find_key(|record_key, before| {
+        before[0] == node_id(5) && !owners(record_key.token).contains(&node_id(1))
     });
     let expected = owners(fixture.record_key(&key).token);
     (fixture, _) = hint_holder(&key);
-    fixture.adopt(&after);
+    fixture.adopt_config(&after);
     fixture.advance_ms(1_000);
     let mut sent: BTreeMap<NodeId, RpcId> = fixture.take_handoffs().into_iter().collect();
-    sent.remove(&node(5));
+    sent.remove(&node_id(5));
     let to: BTreeSet<NodeId> = sent.keys().copied().collect();
     assert_eq!(to, expected.into_iter().collect());
     let (last, id) = sent.pop_last().expect("there are three");
@@ -214,13 +214,13 @@ fn hint_for_departed_node_goes_to_all_owners() {
 #[test]
 fn handoff_receipt_is_sent_once_durable() {
     let mut fixture = Fixture::new(3);
-    let key = fixture.key(true);
+    let key = fixture.key_by_ownership(true);
     let record_key = fixture.record_key(&key);
     let epoch = fixture.config().epoch;
     let request = Handoff {
         records: vec![HandoffRecord {
             key: record_key,
-            record: fixture.record(&key, "kept"),
+            record: fixture.peer_record(&key, "kept"),
             hash: None,
             gc_epoch: GcEpoch::ZERO,
         }],
@@ -231,7 +231,7 @@ fn handoff_receipt_is_sent_once_durable() {
             _ => None,
         })
     };
-    fixture.hold_disk();
+    fixture.hold_disk_completions();
     fixture.receive(
         2,
         Message::Handoff {
@@ -241,16 +241,16 @@ fn handoff_receipt_is_sent_once_durable() {
         },
     );
     assert_eq!(receipts(&mut fixture), []);
-    fixture.release_disk();
+    fixture.release_disk_completions();
     assert_eq!(
         receipts(&mut fixture),
-        [(node(2), (WriteAck::Durable, hint_vector()))]
+        [(node_id(2), (WriteAck::Durable, hint_vector()))]
     );
 }
 
 #[test]
 fn hint_lookup_returns_all_hints_of_key() {
-    let key = Fixture::new(5).key(false);
+    let key = Fixture::new(5).key_by_ownership(false);
     let (mut fixture, owner) = hint_holder(&key);
     let record_key = fixture.record_key(&key);
     let body = HintMessage::Fetch(FetchHints { key: record_key });
@@ -265,14 +265,14 @@ fn hint_lookup_returns_all_hints_of_key() {
         } => Some((*complete, hints.clone())),
         _ => None,
     });
-    let hinted = fixture.record(&key, "kept");
-    assert_eq!(responses, [(node(3), (true, vec![(owner, hinted)]))]);
+    let hinted = fixture.peer_record(&key, "kept");
+    assert_eq!(responses, [(node_id(3), (true, vec![(owner, hinted)]))]);
 }
 
 #[test]
 fn low_disk_accepts_only_delete_hints() {
     let mut fixture = Fixture::new(5);
-    let key = fixture.key(false);
+    let key = fixture.key_by_ownership(false);
     fixture.node.handle_host_status(HostStatus {
         disk_low: true,
         ..HostStatus::default()
@@ -284,7 +284,7 @@ fn low_disk_accepts_only_delete_hints() {
             epoch: fixture.config().epoch,
             record: record(&record_key, version),
             key: record_key,
-            owner: node(3),
+            owner: node_id(3),
             gc_epoch: GcEpoch::ZERO,
         };
         fixture.receive(2, Message::Hint { id: RpcId(1), body });
@@ -295,7 +295,7 @@ fn low_disk_accepts_only_delete_hints() {
 #[test]
 fn departed_node_with_hint_sends_no_clean_report() {
     let reports_clean = |mut fixture: Fixture| {
-        fixture.adopt(&stable_config(&fixture.config(), &[2, 3, 4, 5]));
+        fixture.adopt_config(&stable_config(&fixture.config(), &[2, 3, 4, 5]));
         fixture.take_sent(|_| Some(()));
         fixture.advance_ms(10_000);
         let reports = fixture.take_sent(|message| match message {
@@ -308,5 +308,7 @@ fn departed_node_with_hint_sends_no_clean_report() {
         reports.iter().any(|(_, clean)| *clean)
     };
     assert!(reports_clean(Fixture::new(5)));
-    assert!(!reports_clean(hint_holder(&Fixture::new(5).key(false)).0));
+    assert!(!reports_clean(
+        hint_holder(&Fixture::new(5).key_by_ownership(false)).0
+    ));
 }

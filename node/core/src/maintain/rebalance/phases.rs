@@ -9,9 +9,9 @@ use quorate_ring::{NodeUuid, Phase, Voter};
 
 use crate::{
     maintain::{
-        agreement::{Agreement, version_floors::raise_version_floors},
-        lifecycle::directory_state::DirectoryState,
-        progress_reports::ProgressReports,
+        agreement::{ConfigAgreement, strong_version_floors::raise_version_floors},
+        data_directory::directory_state::DirectoryState,
+        ring_change_reports::ProgressReports,
         transfer::{plan::TransferReason, queue::TransferQueue},
     },
     runtime::context::Cx,
@@ -20,7 +20,7 @@ use crate::{
 /// Proposes the next phase of the ring change once every participant has completed the current one.
 pub(crate) fn propose_next_phase(
     cx: &mut Cx<'_>,
-    agreement: &mut Agreement,
+    agreement: &mut ConfigAgreement,
     directory: &DirectoryState,
     reports: &ProgressReports,
     transfers: &TransferQueue,
@@ -29,11 +29,11 @@ pub(crate) fn propose_next_phase(
     if config.phase == Phase::Stable || agreement.is_proposing() {
         return;
     }
-    let replaced = replaced_directories(cx, reports);
+    let replaced = joiners_with_new_directory(cx, reports);
     if replaced.is_empty() && !is_phase_done(cx, reports, transfers) {
-        return agreement.cancel_turn();
+        return agreement.cancel_proposal_turn();
     }
-    if !agreement.await_turn(cx, Duration::ZERO) {
+    if !agreement.is_turn_to_propose(cx, Duration::ZERO) {
         return;
     }
     let uuid = |node| reports.directory_uuid_of(cx, directory, node);
@@ -43,9 +43,9 @@ pub(crate) fn propose_next_phase(
     };
     let mut directories = config.voters.iter().chain(&config.joining_or_leaving);
     let next = if !replaced.is_empty() {
-        config.with_directories(&replaced, config.note.clone())
+        config.with_data_dir_ids(&replaced, config.note.clone())
     } else if config.phase == Phase::Moving {
-        config.switch_reads(uuid)
+        config.switch_reads_to_new_ring(uuid)
     } else if directories.any(is_lost) {
         raise_version_floors(cx, config.complete_change(uuid))
     } else {
@@ -73,11 +73,12 @@ fn is_phase_done(cx: &Cx<'_>, reports: &ProgressReports, transfers: &TransferQue
 /// The lost directory may have cast a Paxos vote for a write that reached the old owners only after the
 /// new directory had copied their records. So the new directory is recorded in a configuration of its
 /// own, which invalidates all open Paxos rounds and restarts the transfers.
-fn replaced_directories(cx: &Cx<'_>, reports: &ProgressReports) -> Vec<Voter> {
+fn joiners_with_new_directory(cx: &Cx<'_>, reports: &ProgressReports) -> Vec<Voter> {
     let config = &cx.cluster.config;
     let all = config.joining_or_leaving.iter();
-    let joining =
-        all.filter(|named| config.phase == Phase::Moving && config.directory(named.node).is_none());
+    let joining = all.filter(|named| {
+        config.phase == Phase::Moving && config.member_data_dir_id(named.node).is_none()
+    });
     let replaced = |named: &Voter| {
         let uuid = if named.node == cx.cluster.me {
             cx.replica.identity().uuid

@@ -18,10 +18,10 @@ use quorate_wire::{Response, RingRequest, StagedChange};
 use crate::{
     message::{
         Message, RpcId,
-        paxos::{Ballot, Vote},
-        ring::{RingChangeProgress, RingMessage},
+        config_paxos::{Ballot, Vote},
+        ring_change::{RingChangeProgress, RingMessage},
     },
-    node::fixture::{Fixture, node, stable_config},
+    node::fixture::{Fixture, node_id, stable_config},
 };
 
 /// Takes the ring messages that the node has sent, except for its periodic progress reports.
@@ -101,7 +101,7 @@ fn send_progress(fixture: &mut Fixture, from: usize, change: impl FnOnce(&mut Ri
 
 fn plan(fixture: &mut Fixture) -> String {
     let planned = fixture.ring_request(RingRequest::Plan);
-    match fixture.reply(planned) {
+    match fixture.reply_for(planned) {
         Some(Response::Plan(plan)) => plan.digest.clone(),
         other => panic!("no plan: {other:?}"),
     }
@@ -169,7 +169,10 @@ fn ring_change_commits_after_majority_accepts() {
     deliver(&mut fixture, 2, voted(Vote::Promise(None)));
     let config = proposed_config(&mut fixture);
     assert_eq!((config.epoch, config.phase), (epoch, Phase::Moving));
-    assert!(fixture.reply(request).is_none(), "nothing is agreed on yet");
+    assert!(
+        fixture.reply_for(request).is_none(),
+        "nothing is agreed on yet"
+    );
     deliver(&mut fixture, 2, voted(Vote::Accepted));
     assert_eq!(fixture.expect_ring_status(request).state, Phase::Moving);
     assert_eq!(fixture.node.view().config().epoch, epoch);
@@ -219,7 +222,7 @@ fn paxos_vote_is_sent_once_durable() {
         uuid: 2,
         boot: 1,
     };
-    fixture.hold_disk();
+    fixture.hold_disk_completions();
     take_ring_messages(&mut fixture);
     deliver(&mut fixture, 2, RingMessage::Prepare { epoch, ballot });
     let votes = |fixture: &mut Fixture| {
@@ -230,7 +233,7 @@ fn paxos_vote_is_sent_once_durable() {
             .count()
     };
     assert_eq!(votes(&mut fixture), 0);
-    fixture.release_disk();
+    fixture.release_disk_completions();
     assert_eq!(votes(&mut fixture), 1);
 }
 
@@ -241,7 +244,7 @@ fn staging_completes_when_all_live_members_confirm() {
     let recipients = take_stage_requests(&mut fixture);
     assert_eq!(recipients.len(), 2);
     confirm_staged(&mut fixture, recipients[0]);
-    assert!(fixture.reply(staged).is_none());
+    assert!(fixture.reply_for(staged).is_none());
     fixture.stop_peer(recipients[1].0);
     fixture.advance_ms(1_000);
     assert_eq!(fixture.expect_ring_status(staged).staged, ["weight n2 2"]);
@@ -253,7 +256,7 @@ fn plan_includes_changes_staged_on_other_nodes() {
     stage(&mut fixture);
     let before = plan(&mut fixture);
     let mut theirs = StagedChanges::new(fixture.config().epoch);
-    theirs.stage(node(2), Change::Weight("n3".to_owned(), 4));
+    theirs.stage(node_id(2), Change::Weight("n3".to_owned(), 4));
     deliver(
         &mut fixture,
         2,
@@ -274,14 +277,14 @@ fn staged_changes_are_resent_to_stale_member() {
     stage(&mut fixture);
     send_progress(&mut fixture, 3, |progress| progress.staged_hash = 0);
     let recipients = take_stage_requests(&mut fixture);
-    assert_eq!(recipients, [(node(3), RpcId(0))]);
+    assert_eq!(recipients, [(node_id(3), RpcId(0))]);
 }
 
 #[test]
 fn multi_node_join_is_staged_atomically() {
     let mut fixture = Fixture::new(5);
     let without = stable_config(&fixture.config(), &[1, 2, 3]);
-    fixture.adopt(&without);
+    fixture.adopt_config(&without);
     fixture.restart();
     for nodes in [&["n4", "unknown"][..], &["n4", "n2"], &[]] {
         let rejected = stage_one(&mut fixture, join(nodes));
@@ -306,7 +309,7 @@ fn multi_node_join_is_staged_atomically() {
 fn departed_node_cannot_rejoin_before_handoff_completes() {
     let mut fixture = Fixture::new(4);
     let without = stable_config(&fixture.config(), &[1, 2, 3]);
-    fixture.adopt(&without);
+    fixture.adopt_config(&without);
     // After a restart, the node no longer knows which nodes have left the ring.
     fixture.restart();
     stage_one(&mut fixture, join(&["n4"]));
@@ -315,7 +318,10 @@ fn departed_node_cannot_rejoin_before_handoff_completes() {
     assert_eq!(fixture.error_code(early), "conflict");
     send_progress(&mut fixture, 4, |_| {});
     let request = commit(&mut fixture, &digest);
-    assert!(fixture.reply(request).is_none(), "it is being agreed on");
+    assert!(
+        fixture.reply_for(request).is_none(),
+        "it is being agreed on"
+    );
 }
 
 #[test]
@@ -331,36 +337,37 @@ fn forced_commit_requires_majority_to_be_down() {
     };
     let alive = force(&mut fixture, "test");
     assert_eq!(fixture.error_code(alive), "conflict");
-    fixture.stop_peer(node(2));
-    fixture.stop_peer(node(3));
+    fixture.stop_peer(node_id(2));
+    fixture.stop_peer(node_id(3));
     let ordinary = commit(&mut fixture, &digest);
     assert_eq!(fixture.error_code(ordinary), "unavailable");
     let unnamed = force(&mut fixture, "");
     assert_eq!(fixture.error_code(unnamed), "invalid_argument");
-    fixture.hold_disk();
+    fixture.hold_disk_completions();
     let forced = force(&mut fixture, "test");
     // A second request must not displace the one that waits for the disk.
     let repeated = force(&mut fixture, "test");
     assert_eq!(fixture.error_code(repeated), "conflict");
-    fixture.release_disk();
-    assert!(fixture.reply(forced).is_some());
+    fixture.release_disk_completions();
+    assert!(fixture.reply_for(forced).is_some());
     assert_eq!(fixture.config().phase, Phase::Moving);
 }
 
 #[test]
 fn second_suspension_raises_gc_epoch_despite_missed_config() {
     let mut fixture = Fixture::new(3);
-    let lost = |config: &ClusterConfig| config.with_suspended(&[node(2)], "lost".to_owned());
+    let lost =
+        |config: &ClusterConfig| config.with_suspended_members(&[node_id(2)], "lost".to_owned());
     let first = lost(&fixture.config());
-    fixture.adopt(&first);
+    fixture.adopt_config(&first);
     let rebuilt = Voter {
-        node: node(2),
+        node: node_id(2),
         uuid: NodeUuid::new(7),
     };
-    let second = lost(&first.with_directories(&[rebuilt], "rebuilt".to_owned()));
-    fixture.adopt(&second);
+    let second = lost(&first.with_data_dir_ids(&[rebuilt], "rebuilt".to_owned()));
+    fixture.adopt_config(&second);
     // The member lost its data again, so the node must raise its GC epoch to the new epoch.
-    let gc_epoch = fixture.node.shared.replica.gc_epochs.of_slot(0);
+    let gc_epoch = fixture.node.shared.replica.gc_epochs.epoch_of_slot(0);
     assert_eq!(gc_epoch.ring_epoch(), second.epoch);
 }
 
@@ -389,20 +396,21 @@ fn idle_progress_reports_rotate_through_all_members() {
 fn aborted_join_does_not_quarantine_records() {
     for is_named_anew in [false, true] {
         let mut fixture = Fixture::new(4);
-        fixture.adopt(&stable_config(&fixture.config(), &[2, 3, 4]));
+        fixture.adopt_config(&stable_config(&fixture.config(), &[2, 3, 4]));
         fixture.advance_ms(5_000);
-        let mut joining = crate::node::fixture::moving_config(&fixture.config(), &[1, 2, 3, 4]);
-        fixture.adopt(&joining);
-        fixture.store_raw("k", fixture.record("k", "acknowledged"));
-        fixture.hold_disk();
+        let mut joining =
+            crate::node::fixture::ring_change_config(&fixture.config(), &[1, 2, 3, 4]);
+        fixture.adopt_config(&joining);
+        fixture.store_raw("k", fixture.peer_record("k", "acknowledged"));
+        fixture.hold_disk_completions();
         if is_named_anew {
-            joining = joining.with_directories(&[], String::new());
-            fixture.adopt(&joining);
+            joining = joining.with_data_dir_ids(&[], String::new());
+            fixture.adopt_config(&joining);
         }
-        fixture.adopt(&joining.abort_change(|_| NodeUuid::ANY).unwrap());
+        fixture.adopt_config(&joining.abort_change(|_| NodeUuid::ANY).unwrap());
         fixture.advance_ms(2_000);
-        fixture.release_disk();
+        fixture.release_disk_completions();
         assert_eq!(fixture.quarantined_count(), 0);
-        assert!(fixture.stored("k").is_some());
+        assert!(fixture.stored_record("k").is_some());
     }
 }

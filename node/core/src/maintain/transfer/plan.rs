@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use quorate_ring::{ClusterConfig, NodeId, Owners, Partition, Phase, Placement, Ring, Token};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::storage::{BucketId, gap::Gap};
+use crate::storage::{BucketId, lost_range::Gap};
 
 /// A rebuild divides the token space into at least this many parts. A transfer covers at most one.
 const REBUILD_PARTS_MIN: u32 = 16;
@@ -58,7 +58,7 @@ impl Transfer {
 
 /// Plans a ring change: each partition that `me` [`must_pull`], from each old owner that was not declared
 /// dead. Empty unless data is moving. `placements` are those of the buckets.
-pub(crate) fn ring_change(
+pub(crate) fn ring_change_transfers(
     config: &ClusterConfig,
     me: NodeId,
     placements: &[Placement],
@@ -69,7 +69,7 @@ pub(crate) fn ring_change(
     else {
         return transfers;
     };
-    for (first, last) in ranges(old, &config.ring) {
+    for (first, last) in ranges_split_by_both_rings(old, &config.ring) {
         let token = Token::new(first);
         let mut sources = Vec::new();
         for &placement in placements {
@@ -103,16 +103,16 @@ pub(crate) fn ring_change(
 }
 
 /// Returns the first and last token of each range that lies within one partition of both rings.
-fn ranges(old: &Ring, new: &Ring) -> impl Iterator<Item = (u64, u64)> {
+fn ranges_split_by_both_rings(old: &Ring, new: &Ring) -> impl Iterator<Item = (u64, u64)> {
     let finer = std::cmp::max_by_key(old.partitions(), new.partitions(), |all| all.count());
-    (0..finer.count()).map(move |number| finer.tokens(Partition(number)).into_inner())
+    (0..finer.count()).map(move |number| finer.token_range(Partition(number)).into_inner())
 }
 
 /// Returns the nodes from which a new owner pulls a token. A node further down the preference list than the
 /// owners may still hold what it has not handed off.
 fn possible_sources(old: &Ring, token: Token, placement: Placement) -> Owners {
     let whole = placement
-        .plain()
+        .as_replication_factor()
         .map_or(placement, |_| Placement::new(Placement::REPLICAS_MAX));
     old.owners(token, whole)
 }
@@ -122,14 +122,18 @@ fn possible_sources(old: &Ring, token: Token, placement: Placement) -> Owners {
 ///
 /// A change needs no other node. The participants reject each request for such a range that was routed with
 /// an earlier epoch, so a node that misses the whole change can get no quorum from the former owners.
-pub(crate) fn participants(old: &Ring, new: &Ring, placements: &[Placement]) -> BTreeSet<NodeId> {
+pub(crate) fn ring_change_participants(
+    old: &Ring,
+    new: &Ring,
+    placements: &[Placement],
+) -> BTreeSet<NodeId> {
     let members = old.members().iter().chain(new.members());
     let mut nodes: BTreeSet<NodeId> = members.map(|member| member.id).collect();
     if !old.has_same_placements(new) {
         return nodes;
     }
     nodes.retain(|node| old.member(*node).is_none() || new.member(*node).is_none());
-    for token in ranges(old, new).map(|(first, _)| Token::new(first)) {
+    for token in ranges_split_by_both_rings(old, new).map(|(first, _)| Token::new(first)) {
         for &placement in placements {
             let owners = new.owners(token, placement);
             if owners != old.owners(token, placement) {
@@ -148,11 +152,13 @@ fn must_pull(config: &ClusterConfig, me: NodeId, token: Token, placement: Placem
     let ring = &config.ring;
     let is_unaffected = config.old_ring.as_ref().is_some_and(|old| {
         let sizes = |ring: &'_ Ring| -> Vec<usize> {
-            let sites = ring.site_owners(ring.partitions().of(token), placement);
+            let sites = ring.site_owners(ring.partitions().partition_of_token(token), placement);
             sites.map(|site| site.nodes.len()).collect()
         };
         old.owners(token, placement).contains(&me)
-            && old.site_counts(placement).eq(ring.site_counts(placement))
+            && old
+                .replicas_per_site(placement)
+                .eq(ring.replicas_per_site(placement))
             && sizes(old)
                 .into_iter()
                 .zip(sizes(ring))
@@ -162,7 +168,11 @@ fn must_pull(config: &ClusterConfig, me: NodeId, token: Token, placement: Placem
 }
 
 /// Plans a rebuild: from each other member, all partitions that both own. Adjacent ones share a transfer.
-pub(crate) fn rebuild(ring: &Ring, me: NodeId, placements: &[Placement]) -> Vec<Transfer> {
+pub(crate) fn rebuild_transfers(
+    ring: &Ring,
+    me: NodeId,
+    placements: &[Placement],
+) -> Vec<Transfer> {
     let count = ring.partitions().count();
     let joined_max = count.div_ceil(REBUILD_PARTS_MIN);
     let mut transfers: Vec<Transfer> = Vec::new();
@@ -175,7 +185,7 @@ pub(crate) fn rebuild(ring: &Ring, me: NodeId, placements: &[Placement]) -> Vec<
     for source in sources.filter(|source| *source != me) {
         let mut joined = 0;
         for partition in (0..count).map(Partition) {
-            let (first, last) = ring.partitions().tokens(partition).into_inner();
+            let (first, last) = ring.partitions().token_range(partition).into_inner();
             let mut owners = placements
                 .iter()
                 .map(|placement| ring.partition_owners(partition, *placement));
@@ -211,7 +221,7 @@ pub(crate) fn rebuild(ring: &Ring, me: NodeId, placements: &[Placement]) -> Vec<
 }
 
 /// Plans a refill: the parts of a rebuild that lie within the gaps.
-pub(crate) fn refill(
+pub(crate) fn refill_transfers(
     ring: &Ring,
     me: NodeId,
     placements: &[Placement],
@@ -228,7 +238,7 @@ pub(crate) fn refill(
         overlaps
     });
     let mut transfers = Vec::new();
-    for whole in rebuild(ring, me, placements) {
+    for whole in rebuild_transfers(ring, me, placements) {
         let within = gaps
             .iter()
             .filter(|gap| gap.overlaps(whole.first, whole.last));
@@ -244,7 +254,7 @@ pub(crate) fn refill(
 
 #[cfg(test)]
 mod tests {
-    use quorate_ring::{Change, ChangePlan, Member, NodeUuid, Partitions, StagedChanges};
+    use quorate_ring::{Change, ChangePlan, Member, NodeUuid, PartitionCount, StagedChanges};
 
     use super::*;
 
@@ -252,8 +262,10 @@ mod tests {
     fn refill_pulls_overlapping_gaps_once() {
         let member = |name| Member::new(name, "127.0.0.1:1", "z", 1).unwrap();
         let members = ["n1", "n2", "n3"].map(member).to_vec();
-        let ring = Ring::initial(members, Partitions::new(16).unwrap(), 1, 3).unwrap();
-        let plan = |gaps: &[Gap]| refill(&ring, NodeId::of_name("n1"), &[Placement::new(3)], gaps);
+        let ring = Ring::initial(members, PartitionCount::new(16).unwrap(), 1, 3).unwrap();
+        let plan = |gaps: &[Gap]| {
+            refill_transfers(&ring, NodeId::from_name("n1"), &[Placement::new(3)], gaps)
+        };
         let overlapping = [Gap::new(5, 20), Gap::new(1, 9), Gap::new(6, 7)];
         assert_eq!(plan(&overlapping), plan(&[Gap::new(1, 20)]));
         assert_eq!(plan(&overlapping).len(), 2);
@@ -263,18 +275,18 @@ mod tests {
     fn last_remaining_member_pulls_from_all_leaving_members() {
         let member = |name| Member::new(name, "127.0.0.1:1", "z", 1).unwrap();
         let members = ["n1", "n2", "n3"].map(member).to_vec();
-        let ring = Ring::initial(members, Partitions::new(16).unwrap(), 1, 3).unwrap();
+        let ring = Ring::initial(members, PartitionCount::new(16).unwrap(), 1, 3).unwrap();
         let config = ClusterConfig::initial(ring);
         let mut staged = StagedChanges::new(config.epoch);
         for name in ["n2", "n3"] {
-            staged.stage(NodeId::of_name(name), Change::Leave(name.to_owned()));
+            staged.stage(NodeId::from_name(name), Change::Leave(name.to_owned()));
         }
         let ring = ChangePlan::new(&config, &staged, Placement::new(3))
             .unwrap()
             .ring;
         let moving = config.begin_change(ring, Vec::new(), String::new(), |_| NodeUuid::ANY);
         assert_eq!(
-            ring_change(&moving, NodeId::of_name("n1"), &[Placement::new(3)]).len(),
+            ring_change_transfers(&moving, NodeId::from_name("n1"), &[Placement::new(3)]).len(),
             2 * 16
         );
     }

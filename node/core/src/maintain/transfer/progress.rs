@@ -20,7 +20,7 @@ use xxhash_rust::xxh3::Xxh3;
 use super::plan::{Transfer, TransferReason};
 use crate::{
     cluster::Cluster,
-    message::{range::MissingRanges, ring::TransferStall},
+    message::{range_read::MissingRanges, ring_change::TransferStall},
     runtime::progress_meter::ProgressMeter,
     storage::{RecordKey, scan::token_of, transfer_checkpoint::Checkpoint},
 };
@@ -59,10 +59,10 @@ impl TransferPlan {
         let directory = |node| {
             cluster
                 .config
-                .strong_directory(node)
+                .data_dir_id_for_strong_keys(node)
                 .unwrap_or(NodeUuid::NONE)
         };
-        let placements = cluster.catalogue.placements();
+        let placements = cluster.catalogue.distinct_placements();
         Self {
             hash: hash_plan(cluster, reason, &placements, &transfers),
             base_hash: hash_plan(cluster, reason, &[], &[]),
@@ -89,7 +89,7 @@ impl TransferPlan {
     }
 
     /// Moves the cursor of a transfer to the store key `next`. `None` completes the transfer.
-    pub(super) fn advance(&mut self, number: u32, next: Option<Bytes>) {
+    pub(super) fn advance_cursor(&mut self, number: u32, next: Option<Bytes>) {
         let Some(&Transfer { first, last, .. }) = self.unfinished.get(&number) else {
             return;
         };
@@ -115,12 +115,15 @@ impl TransferPlan {
         if self.unfinished.insert(number, transfer).is_none() {
             self.tokens_done -= u128::from(transfer.last - transfer.first) + 1;
         }
-        self.advance(number, Some(RecordKey::first(transfer.first).store_key()));
+        self.advance_cursor(
+            number,
+            Some(RecordKey::token_lower_bound(transfer.first).store_key()),
+        );
         self.has_inherited_gaps = false;
     }
 
     /// Returns the number of incomplete transfers; at least 1 until the sources' lost ranges are recorded.
-    pub(super) fn remaining(&self) -> usize {
+    pub(super) fn remaining_transfers(&self) -> usize {
         let may_inherit = !self.has_inherited_gaps
             && self
                 .missing
@@ -146,7 +149,7 @@ impl TransferPlan {
         Checkpoint {
             plan_hash: self.hash,
             directories,
-            received_bytes: self.meter.bytes(),
+            received_bytes: self.meter.bytes_done(),
             cursors: complete
                 .map(|number| (number, Bytes::new()))
                 .chain(self.cursors.clone())
@@ -194,25 +197,34 @@ impl TransferPlan {
                     if let Some(cursor) =
                         old.cursors.get(&earlier).filter(|at| first <= token_of(at))
                     {
-                        self.advance(number, (token_of(cursor) <= last).then(|| cursor.clone()));
+                        self.advance_cursor(
+                            number,
+                            (token_of(cursor) <= last).then(|| cursor.clone()),
+                        );
                     }
                     break;
                 }
                 if last <= end {
-                    self.advance(number, None);
+                    self.advance_cursor(number, None);
                     break;
                 }
                 reached = end + 1;
-                self.advance(number, Some(RecordKey::first(reached).store_key()));
+                self.advance_cursor(
+                    number,
+                    Some(RecordKey::token_lower_bound(reached).store_key()),
+                );
             }
         }
         self.lacks_checkpoint = self.tokens_done > 0;
-        self.meter =
-            ProgressMeter::new(cluster.now.mono, old.meter.bytes(), self.millionths_done());
+        self.meter = ProgressMeter::new(
+            cluster.now.mono,
+            old.meter.bytes_done(),
+            self.millionths_done(),
+        );
     }
 
     /// Restores the checkpoint's cursors that are still valid.
-    pub(super) fn restore(
+    pub(super) fn restore_checkpoint(
         &mut self,
         cluster: &Cluster,
         directory: NodeUuid,
@@ -226,7 +238,7 @@ impl TransferPlan {
             if let Some(Transfer { source, .. }) = self.unfinished.get(number)
                 && directories.get(source) == self.sources.get(source)
             {
-                self.advance(*number, (!cursor.is_empty()).then(|| cursor.clone()));
+                self.advance_cursor(*number, (!cursor.is_empty()).then(|| cursor.clone()));
             }
         }
         self.meter = ProgressMeter::new(

@@ -17,43 +17,43 @@ use quorate_gossip::Instant;
 use quorate_ring::Token;
 
 use super::{
-    fetch::{PageFetcher, RETRY_DELAY},
-    merge::{MergeStatus, PageMerger, TransferPage},
+    page_fetcher::{PageFetcher, RETRY_DELAY},
+    page_merger::{MergeStatus, PageMerger, TransferPage},
     plan::{Transfer, TransferReason},
 };
 use crate::{
     effect::{
-        event::{CoveragePoint, Event},
-        notice::{InternalEvent, Notice},
+        internal_message::{InternalEvent, OperationNotice},
+        observability_event::{CoveragePoint, Event},
     },
-    message::{Message, RpcId, TrafficClass, gc::GcMessage, ring::StallCause},
+    message::{Message, RpcId, TrafficClass, gc::GcMessage, ring_change::StallCause},
     replica::OpHandle,
     runtime::{
         context::Cx,
-        operation::{Flow, GcSlots, Input, OpTags, Operation},
+        operation_table::{Flow, GcEpochSlots, Input, Operation, OperationFlags},
     },
     storage::{RecordKey, scan::StoreRange},
 };
 
 /// The most pages that a transfer holds or has asked for.
-const PAGES_MAX: usize = 2;
+const BUFFERED_PAGES_MAX: usize = 2;
 
 /// Number of concurrent transfers if network latency is negligible.
-const PULLS_MIN: usize = 4;
+const CONCURRENT_PULLS_MIN: usize = 4;
 /// The typical time to read and merge one page of records. The more of these fit into a network round
 /// trip, the more range transfers run concurrently.
-const PAGE_TIME: Duration = Duration::from_millis(5);
+const TYPICAL_PAGE_TIME: Duration = Duration::from_millis(5);
 /// The largest factor by which network latency raises the number of concurrent transfers.
 const LATENCY_FACTOR_MAX: u8 = 8;
 
 /// How many transfers may run at the same time.
 pub(crate) fn pulls_max(cx: &Cx<'_>) -> usize {
-    PULLS_MIN * usize::from(latency_factor(cx))
+    CONCURRENT_PULLS_MIN * usize::from(latency_concurrency_factor(cx))
 }
 
 /// Returns the factor by which network latency raises the number of concurrent transfers.
-fn latency_factor(cx: &Cx<'_>) -> u8 {
-    let pages = cx.cluster.gossip.round_trip_max().as_micros() / PAGE_TIME.as_micros();
+fn latency_concurrency_factor(cx: &Cx<'_>) -> u8 {
+    let pages = cx.cluster.gossip.round_trip_max().as_micros() / TYPICAL_PAGE_TIME.as_micros();
     u8::try_from(pages).map_or(LATENCY_FACTOR_MAX, |pages| {
         pages.clamp(1, LATENCY_FACTOR_MAX)
     })
@@ -84,10 +84,10 @@ impl PullOp {
         if cursor.is_some() {
             cx.out.event(Event::Covered(CoveragePoint::TransferResumed));
         }
-        let start = cursor.unwrap_or_else(|| RecordKey::first(range.first).store_key());
-        let remaining = StoreRange::through_token(start, range.last);
+        let start = cursor.unwrap_or_else(|| RecordKey::token_lower_bound(range.first).store_key());
+        let remaining = StoreRange::up_to_token_inclusive(start, range.last);
         let cluster = cx.cluster;
-        let mut excluded = cluster.catalogue.placements();
+        let mut excluded = cluster.catalogue.distinct_placements();
         excluded.retain(|placement| {
             !reason.needs_token(
                 &cluster.config,
@@ -130,24 +130,25 @@ impl PullOp {
             .gc_epoch_retry_at
             .unwrap_or(now + cx.limits.timeout_max);
         let is_fetched = self.fetcher.is_complete();
-        if self.pages.len() >= PAGES_MAX || is_fetched && !self.pages.is_empty() {
-            return self.wait();
+        if self.pages.len() >= BUFFERED_PAGES_MAX || is_fetched && !self.pages.is_empty() {
+            return self.wait_for_next_timeout();
         }
         if self.fetcher.due_at <= now {
             // Finish only after the last page's pause, so that throttling also delays the next transfer.
             if is_fetched {
-                cx.out.emit(InternalEvent::TransferDone(self.handle));
+                cx.out
+                    .emit_internal(InternalEvent::TransferDone(self.handle));
                 return Flow::Finished;
             }
             self.fetcher.fetch(cx);
         }
         self.next_timeout = self.next_timeout.min(self.fetcher.due_at);
-        self.wait()
+        self.wait_for_next_timeout()
     }
 
     fn store_pages(&mut self, cx: &mut Cx<'_>) {
         while let Some(page) = self.pages.front_mut() {
-            match self.merger.advance(cx, page) {
+            match self.merger.submit_next_slice(cx, page) {
                 MergeStatus::Pending => return,
                 MergeStatus::Rejected => {
                     self.pages.clear();
@@ -156,7 +157,7 @@ impl PullOp {
                 MergeStatus::Complete => {}
             }
             page.gc_epochs
-                .retain(|slot, theirs| cx.replica.gc_epochs.of_slot(*slot) < *theirs);
+                .retain(|slot, theirs| cx.replica.gc_epochs.epoch_of_slot(*slot) < *theirs);
             if !page.gc_epochs.is_empty() {
                 if self
                     .gc_epoch_retry_at
@@ -171,7 +172,7 @@ impl PullOp {
             if let Some(next) = &page.next {
                 self.remaining.start = next.clone();
             }
-            cx.out.emit(InternalEvent::PageStored {
+            cx.out.emit_internal(InternalEvent::PageStored {
                 transfer: self.handle,
                 bytes: page.bytes,
                 next_key: page.next.take(),
@@ -198,34 +199,36 @@ impl Operation for PullOp {
     fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
         match input {
             Input::Reply(reply) => self.pages.extend(self.fetcher.on_reply(cx, reply)),
-            Input::Notice(Notice::ScanPage {
+            Input::Notice(OperationNotice::ScanPage {
                 io_id,
                 records,
                 more,
-            }) => self.fetcher.on_scanned(cx, io_id, &records, more),
-            Input::Notice(Notice::BulkItemDone(_, done)) => {
+            }) => self
+                .fetcher
+                .on_local_page_scanned(cx, io_id, &records, more),
+            Input::Notice(OperationNotice::BulkItemDone(_, done)) => {
                 if !self.merger.on_job_done(&done) {
-                    return self.wait();
+                    return self.wait_for_next_timeout();
                 }
             }
             Input::Timeout => {}
             Input::GcEpochRaised if self.gc_epoch_retry_at.is_some() => {}
             // The queue cancels a transfer when the cluster configuration changes.
             Input::ConfigChanged | Input::Cancel | Input::GcEpochRaised | Input::Notice(_) => {
-                return self.wait();
+                return self.wait_for_next_timeout();
             }
         }
         self.advance(cx)
     }
 
-    fn wait(&self) -> Flow {
+    fn wait_for_next_timeout(&self) -> Flow {
         Flow::WaitUntil(self.next_timeout)
     }
 
-    fn tags(&self) -> OpTags {
-        OpTags {
-            gc_slots: GcSlots::All,
-            ..OpTags::default()
+    fn operation_flags(&self) -> OperationFlags {
+        OperationFlags {
+            gc_slots: GcEpochSlots::All,
+            ..OperationFlags::default()
         }
     }
 }

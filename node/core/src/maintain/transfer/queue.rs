@@ -25,19 +25,19 @@ use super::{
 use crate::{
     cluster::Cluster,
     effect::{
-        event::{CoveragePoint, Event},
-        outbox::Continuation,
+        observability_event::{CoveragePoint, Event},
+        outbox::AfterPersistAction,
     },
     message::{
-        range::MissingRanges,
-        ring::{StallCause, TransferStall},
+        range_read::MissingRanges,
+        ring_change::{StallCause, TransferStall},
     },
     replica::OpHandle,
     runtime::{
         context::Cx,
-        operation::{Flow, Operations},
+        operation_table::{Flow, Operations},
     },
-    storage::{gap::Gap, transfer_checkpoint::Checkpoint},
+    storage::{lost_range::Gap, transfer_checkpoint::Checkpoint},
 };
 
 /// A checkpoint is due after this many pages, or with the first page after this time.
@@ -78,17 +78,20 @@ pub(crate) struct PlanProgress {
 
 impl TransferQueue {
     /// Creates the queue at startup, with the unfinished transfers of the current ring change, if any.
-    pub(crate) fn resume(
+    pub(crate) fn resume_after_restart(
         cluster: &Cluster,
         directory: NodeUuid,
         checkpoint: Option<&[u8]>,
     ) -> Self {
         let stored_checkpoint = checkpoint.and_then(Checkpoint::decode);
-        let transfers =
-            plan::ring_change(&cluster.config, cluster.me, &cluster.catalogue.placements());
+        let transfers = plan::ring_change_transfers(
+            &cluster.config,
+            cluster.me,
+            &cluster.catalogue.distinct_placements(),
+        );
         let mut plan = TransferPlan::new(cluster, TransferReason::RingChange, transfers);
         if let Some(checkpoint) = &stored_checkpoint {
-            plan.restore(cluster, directory, checkpoint);
+            plan.restore_checkpoint(cluster, directory, checkpoint);
         }
         Self {
             plans: LiteMap::from_iter([(TransferReason::RingChange, plan)]),
@@ -103,8 +106,11 @@ impl TransferQueue {
     /// Plans the ring change of the current configuration, if there is one.
     pub(crate) fn plan_ring_change(&mut self, cx: &Cx<'_>, operations: &mut Operations) {
         let cluster = cx.cluster;
-        let transfers =
-            plan::ring_change(&cluster.config, cluster.me, &cluster.catalogue.placements());
+        let transfers = plan::ring_change_transfers(
+            &cluster.config,
+            cluster.me,
+            &cluster.catalogue.distinct_placements(),
+        );
         self.replace_plan(cx, operations, TransferReason::RingChange, transfers);
     }
 
@@ -125,7 +131,7 @@ impl TransferQueue {
         if let Some(checkpoint) = latest.as_ref().or(self.stored_checkpoint.as_ref())
             && reason != TransferReason::Refill
         {
-            plan.restore(cx.cluster, directory, checkpoint);
+            plan.restore_checkpoint(cx.cluster, directory, checkpoint);
             if let Some(old) = self.plans.get(&reason) {
                 plan.inherit_progress(cx.cluster, old);
             }
@@ -194,7 +200,7 @@ impl TransferQueue {
             if is_busy || !cx.cluster.reaches(transfer.source) {
                 continue;
             }
-            let handle = cx.out.new_handle();
+            let handle = cx.out.new_op_handle();
             let cursor = plan.cursors.get(&number).cloned();
             operations.register(handle, PullOp::start(cx, handle, reason, transfer, cursor));
             self.running.insert(
@@ -227,9 +233,9 @@ impl TransferQueue {
         };
         let now = cx.now.mono;
         if !missing.is_empty() {
-            plan.missing.entry(number).or_default().add(missing);
+            plan.missing.entry(number).or_default().merge(missing);
         }
-        plan.advance(number, next);
+        plan.advance_cursor(number, next);
         let millionths = plan.millionths_done();
         plan.meter.advance(now, bytes, millionths);
         self.pages_since_checkpoint += 1;
@@ -257,12 +263,12 @@ impl TransferQueue {
     pub(crate) fn is_complete(&self, reason: TransferReason) -> bool {
         self.plans
             .get(&reason)
-            .is_some_and(|plan| plan.remaining() == 0)
+            .is_some_and(|plan| plan.remaining_transfers() == 0)
     }
 
     /// Returns the ranges that a plan's sources reported missing. Available from when all pages are stored
     /// until [`on_gaps_inherited`](Self::on_gaps_inherited).
-    pub(crate) fn reported_gaps(
+    pub(crate) fn ranges_missing_at_sources(
         &self,
         reason: TransferReason,
     ) -> Option<Vec<(Transfer, MissingRanges)>> {
@@ -282,7 +288,7 @@ impl TransferQueue {
     }
 
     /// Repeats those transfers of a finished plan that overlap these gaps, and whose source was incomplete.
-    pub(crate) fn repeat_incomplete_in(&mut self, reason: TransferReason, gaps: &[Gap]) {
+    pub(crate) fn repeat_incomplete_transfers(&mut self, reason: TransferReason, gaps: &[Gap]) {
         let Some(plan) = self.plans.get_mut(&reason) else {
             return;
         };
@@ -299,7 +305,11 @@ impl TransferQueue {
     }
 
     /// Repeats the transfers of a ring change whose records this node may have lost again in these gaps.
-    pub(crate) fn repeat_ring_change_in(&mut self, operations: &mut Operations, gaps: &[Gap]) {
+    pub(crate) fn repeat_ring_change_transfers(
+        &mut self,
+        operations: &mut Operations,
+        gaps: &[Gap],
+    ) {
         let Some(plan) = self.plans.get_mut(&TransferReason::RingChange) else {
             return;
         };
@@ -324,9 +334,9 @@ impl TransferQueue {
         self.plans
             .get(&reason)
             .map_or_else(PlanProgress::default, |plan| PlanProgress {
-                done: plan.transfers.len() - plan.remaining(),
+                done: plan.transfers.len() - plan.remaining_transfers(),
                 total: plan.transfers.len(),
-                bytes: plan.meter.bytes(),
+                bytes: plan.meter.bytes_done(),
             })
     }
 
@@ -365,7 +375,11 @@ impl TransferQueue {
     }
 
     /// Returns what the plan for `reason` is waiting for, unless it makes progress.
-    pub(crate) fn stall(&self, reason: TransferReason, now: Instant) -> Option<TransferStall> {
+    pub(crate) fn current_stall(
+        &self,
+        reason: TransferReason,
+        now: Instant,
+    ) -> Option<TransferStall> {
         let plan = self.plans.get(&reason)?;
         plan.stall.filter(|_| plan.meter.is_stalled(now))
     }
@@ -396,6 +410,8 @@ impl TransferQueue {
 fn store_checkpoint(cx: &mut Cx<'_>, plan: &mut TransferPlan) {
     plan.lacks_checkpoint = false;
     let checkpoint = plan.checkpoint(cx.cluster.me, cx.replica.identity().uuid);
-    cx.out
-        .persist(vec![checkpoint.to_write()], Continuation::Nothing);
+    cx.out.persist(
+        vec![checkpoint.to_store_write()],
+        AfterPersistAction::Nothing,
+    );
 }

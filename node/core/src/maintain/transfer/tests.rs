@@ -10,22 +10,23 @@ use quorate_wire::{BucketOptions, JobProgress};
 
 use super::plan::{self, TransferReason};
 use crate::{
-    message::range::{PageExtra, PageRejection, RangeKind, ReadRange, Row},
+    message::range_read::{PageExtra, PageRejection, RangeReadPurpose, ReadRange, Row},
     model::{
         key::successor,
-        versions::tests::sample::{dot_allocator, put},
+        versions::tests::fixtures::{dot_allocator, put},
     },
     node::fixture::{
-        Fixture, moving_config, node,
-        ranges::{SentRead, row},
-        record,
+        Fixture, node_id,
+        range_reads::{SentRead, row},
+        record, ring_change_config,
     },
-    replica::{Caller, Job, Merge, absence_proof::TRACKED_KEYS_MAX},
+    replica::{Caller, Job, Merge, absent_key_tracking::TRACKED_KEYS_MAX},
     storage::{
-        Command, RecordKey, Table, Write, format,
-        gap::Gap,
+        Command, RecordKey, Table, Write,
+        cluster_state::META_TRANSFER_CHECKPOINT_KEY,
+        format,
+        lost_range::Gap,
         merkle_format::{self, TreeRow},
-        ring::META_CHECKPOINT_KEY,
         scan::StoreRange,
     },
 };
@@ -62,18 +63,22 @@ fn row_by_writer(fixture: &Fixture, token: u64, writer: u8, value: &str) -> Row 
 }
 
 fn set_directory(fixture: &mut Fixture, voter: Voter) {
-    fixture.adopt(&fixture.config().with_directories(&[voter], String::new()));
+    fixture.adopt_config(&fixture.config().with_data_dir_ids(&[voter], String::new()));
 }
 
 fn suspend(fixture: &mut Fixture) {
     set_directory(
         fixture,
         Voter {
-            node: node(1),
+            node: node_id(1),
             uuid: NodeUuid::new(99),
         },
     );
-    fixture.adopt(&fixture.config().with_suspended(&[node(1)], String::new()));
+    fixture.adopt_config(
+        &fixture
+            .config()
+            .with_suspended_members(&[node_id(1)], String::new()),
+    );
 }
 
 /// Returns a node that is rebuilt, and its first request for the first range.
@@ -86,7 +91,7 @@ fn start_rebuild() -> (Fixture, SentRead) {
 
 fn sent_pull(fixture: &mut Fixture) -> Option<SentRead> {
     let mut pulls = fixture.take_range_reads().into_iter();
-    pulls.rfind(|pull| *pull.request.keys.tokens().start() < 2 * MID_TOKEN)
+    pulls.rfind(|pull| *pull.request.keys.token_range().start() < 2 * MID_TOKEN)
 }
 
 fn next_pull(fixture: &mut Fixture) -> SentRead {
@@ -99,16 +104,16 @@ fn next_pull(fixture: &mut Fixture) -> SentRead {
 
 /// Makes the node scan its own records again.
 fn rescan(fixture: &mut Fixture, pull: &SentRead) -> SentRead {
-    fixture.send_page(pull, Err(PageRejection::Busy));
+    fixture.receive_peer_page(pull, Err(PageRejection::Busy));
     next_pull(fixture)
 }
 
 /// Responds with the source's versions of these keys, indicating that more pages follow.
 fn respond(fixture: &mut Fixture, pull: &SentRead, tokens: Range<u64>) {
     let rows = tokens.map(|token| row_by_writer(fixture, token, SOURCE_WRITER, "theirs"));
-    let mut page = fixture.current_transfer_page(rows.collect());
+    let mut page = fixture.page_with_current_gc_epochs(rows.collect());
     page.last_key = page.rows.last().map(|row| row.key.clone());
-    fixture.send_page(pull, Ok(page));
+    fixture.receive_peer_page(pull, Ok(page));
 }
 
 /// Lets the node store versions of its own, and keeps them out of its cache.
@@ -117,12 +122,12 @@ fn write(fixture: &mut Fixture, tokens: Range<u64>, value: &str) {
         let key = key(fixture, token);
         let bytes = row_by_writer(fixture, token, LOCAL_WRITER, value).record;
         let cx = &mut fixture.node.shared.cx();
-        let merge = Merge::of(
+        let merge = Merge::from_peer_record(
             format::decode(&key, &bytes).unwrap(),
             bytes,
             cx.replica.gc_epoch(token),
         );
-        cx.submit_for(Caller::Nobody, &key, Job::Merge(merge));
+        cx.submit_job_for(Caller::Nobody, &key, Job::Merge(merge));
     }
     fixture.advance_ms(300);
     fixture.node.shared.replica.clear_cache();
@@ -131,12 +136,12 @@ fn write(fixture: &mut Fixture, tokens: Range<u64>, value: &str) {
 /// Returns the number of siblings of each stored record.
 fn sibling_counts(fixture: &Fixture) -> Vec<usize> {
     let count = |(key, _): (Bytes, Bytes)| {
-        let bytes = fixture.read(Table::Objects, &key).unwrap();
+        let bytes = fixture.read_from_disk(Table::Objects, &key).unwrap();
         let record = format::decode(&RecordKey::parse(&key).unwrap(), &bytes).unwrap();
         record.version_set.siblings().count()
     };
     fixture
-        .table(Table::Objects)
+        .table_contents(Table::Objects)
         .into_iter()
         .map(count)
         .collect()
@@ -172,12 +177,12 @@ fn transfer_batch_stores_merkle_leaf_hash() {
     write(&mut fixture, 3..5, "ours");
     fixture.advance_ms(10_000);
     respond(&mut fixture, &pull, 3..5);
-    let stored = fixture.table(Table::Trees);
+    let stored = fixture.table_contents(Table::Trees);
     let mut items = stored
         .iter()
-        .filter_map(|(key, value)| merkle_format::parse(key, value));
-    assert!(items.any(|item| matches!(item, TreeRow::Leaf(0, sums) if !sums.is_empty())));
-    let records = fixture.table(Table::Objects);
+        .filter_map(|(key, value)| merkle_format::parse_tree_row(key, value));
+    assert!(items.any(|item| matches!(item, TreeRow::Leaf(0, hashes) if !hashes.is_empty())));
+    let records = fixture.table_contents(Table::Objects);
     assert_eq!(
         fixture.node.view().audit_stored_tree(&records, stored),
         None
@@ -204,14 +209,17 @@ fn transfer_splits_reads_of_large_records() {
 #[test]
 fn transfer_prefetches_one_page() {
     let (mut fixture, first) = start_rebuild();
-    fixture.hold_disk();
+    fixture.hold_disk_completions();
     respond(&mut fixture, &first, 1..3);
     let second = next_pull(&mut fixture);
     respond(&mut fixture, &second, 3..5);
     fixture.advance_ms(500);
     assert!(sent_pull(&mut fixture).is_none());
-    fixture.release_disk();
-    assert_eq!(*next_pull(&mut fixture).request.keys.tokens().start(), 4);
+    fixture.release_disk_completions();
+    assert_eq!(
+        *next_pull(&mut fixture).request.keys.token_range().start(),
+        4
+    );
 }
 
 /// The source must throttle too, because the receiver may have no clients whose latency it could measure.
@@ -222,7 +230,7 @@ fn transfer_pauses_when_source_grants_low_share() {
         respond(&mut fixture, &first, 1..2);
         let pull = sent_pull(&mut fixture).unwrap();
         let row = row_by_writer(&fixture, 2, SOURCE_WRITER, "theirs");
-        let mut page = fixture.current_transfer_page(vec![row.clone()]);
+        let mut page = fixture.page_with_current_gc_epochs(vec![row.clone()]);
         page.last_key = Some(row.key);
         if let Some(PageExtra::Transfer {
             time_share: share, ..
@@ -230,7 +238,7 @@ fn transfer_pauses_when_source_grants_low_share() {
         {
             *share = granted;
         }
-        fixture.send_page(&pull, Ok(page));
+        fixture.receive_peer_page(&pull, Ok(page));
         assert_eq!(sent_pull(&mut fixture).is_none(), pauses);
     }
 }
@@ -244,7 +252,7 @@ fn source_under_client_load_grants_reduced_share() {
     }
     let (_, mut pull) = start_rebuild();
     pull.request.keys = StoreRange::default();
-    let extra = fixture.own_page(&pull.request).unwrap().extra;
+    let extra = fixture.read_own_page(&pull.request).unwrap().extra;
     assert!(matches!(
         extra,
         Some(PageExtra::Transfer {
@@ -265,18 +273,18 @@ fn key_written_after_scan_is_not_assumed_absent() {
 #[test]
 fn key_written_during_scan_is_not_assumed_absent() {
     let mut fixture = Fixture::new(3);
-    fixture.hold_disk();
+    fixture.hold_disk_completions();
     write(&mut fixture, 2..3, "ours");
     let keys = [1, 2].map(|token| key(&fixture, token));
     let replica = &mut fixture.node.shared.replica;
-    let watch = replica.track_range(StoreRange::default());
+    let tracker = replica.track_writes_in_range(StoreRange::default());
     replica
         .range_trackers
-        .on_range_scanned(&watch, &StoreRange::default(), &[]);
+        .on_range_scanned(&tracker, &StoreRange::default(), &[]);
     assert_eq!(
         keys.map(|key| replica
             .range_trackers
-            .prove_absent(&watch, &[], &key, &key.store_key())),
+            .prove_absent(&tracker, &[], &key, &key.store_key())),
         [true, false]
     );
 }
@@ -301,7 +309,7 @@ fn keys_beyond_scan_end_are_not_assumed_absent() {
 }
 
 #[test]
-fn keys_are_not_assumed_absent_after_watch_overflow() {
+fn keys_are_not_assumed_absent_after_tracker_overflow() {
     let (mut fixture, pull) = start_rebuild();
     let last = TRACKED_KEYS_MAX as u64 + 1;
     write(&mut fixture, 1..last, "ours");
@@ -313,7 +321,7 @@ fn keys_are_not_assumed_absent_after_watch_overflow() {
 #[test]
 fn keys_in_lost_range_are_not_assumed_absent() {
     let (mut fixture, pull) = start_rebuild();
-    fixture.node.handle_gaps(vec![Gap {
+    fixture.node.handle_lost_ranges(vec![Gap {
         first: 2,
         last: 2,
         bucket: None,
@@ -326,21 +334,23 @@ fn transfer_source_omits_excluded_placements() {
     let mut fixture = Fixture::new(3);
     write(&mut fixture, 1..2, "ours");
     for (replicas, rows) in [(2, 1), (3, 0)] {
-        let kind = RangeKind::Transfer {
+        let kind = RangeReadPurpose::Transfer {
             existing_hashes: [].into(),
             skipped_placements: vec![Placement::new(replicas)],
             only_bucket: None,
             bytes_max: usize::MAX,
         };
-        let page = fixture.own_page(&ReadRange::new(kind, StoreRange::default(), 10));
+        let page = fixture.read_own_page(&ReadRange::new(kind, StoreRange::default(), 10));
         assert_eq!(page.unwrap().rows.len(), rows);
     }
 }
 
 #[test]
 fn transfer_plan_skips_placements_without_buckets() {
-    let config = moving_config(&Fixture::new(3).config(), &[1, 2, 3, 4]);
-    let planned = |replicas| plan::ring_change(&config, node(4), &[Placement::new(replicas)]).len();
+    let config = ring_change_config(&Fixture::new(3).config(), &[1, 2, 3, 4]);
+    let planned = |replicas| {
+        plan::ring_change_transfers(&config, node_id(4), &[Placement::new(replicas)]).len()
+    };
     assert!(2 * planned(1) < planned(3));
 }
 
@@ -377,7 +387,7 @@ fn stalled_rebuild_reports_cause_and_no_eta() {
     ] {
         let report = stall_report(&mut fixture, |fixture, pull| {
             if let Some(rejection) = &rejection {
-                fixture.send_page(pull, Err(rejection.clone()));
+                fixture.receive_peer_page(pull, Err(rejection.clone()));
             }
         });
         assert!(
@@ -390,10 +400,10 @@ fn stalled_rebuild_reports_cause_and_no_eta() {
     respond(&mut fixture, &pull, MID_TOKEN + 1..MID_TOKEN + 2);
     assert!(fixture.node.view().status().stalls.is_empty() && time_left(&fixture).is_some());
 
-    fixture.stop_peer(node(3));
+    fixture.stop_peer(node_id(3));
     let report = stall_report(&mut fixture, |_, _| {});
     assert!(report.contains("n3, which is unreachable"), "{report}");
-    fixture.adopt(&moving_config(&fixture.config(), &[1, 2, 3, 4]));
+    fixture.adopt_config(&ring_change_config(&fixture.config(), &[1, 2, 3, 4]));
     let report = stall_report(&mut fixture, |_, _| {});
     assert!(
         report.contains("waits for the ring change to end"),
@@ -418,7 +428,7 @@ fn start_partial_rebuild() -> (Fixture, SentRead) {
 fn restart(fixture: &mut Fixture) -> u64 {
     fixture.sent.clear();
     fixture.restart();
-    *next_pull(fixture).request.keys.tokens().start()
+    *next_pull(fixture).request.keys.token_range().start()
 }
 
 #[test]
@@ -427,7 +437,7 @@ fn rebuild_resumes_after_new_epoch_and_restart() {
     let before = progress(&fixture);
     assert!(before.0 > 0);
     assert_eq!(before.1, 1_000_000 / 64);
-    fixture.adopt(&fixture.config().with_access(Vec::new()));
+    fixture.adopt_config(&fixture.config().with_access_rules(Vec::new()));
     assert_eq!(next_pull(&mut fixture).request.keys, pull.request.keys);
     assert_eq!(restart(&mut fixture), MID_TOKEN);
     assert_eq!(progress(&fixture), before);
@@ -437,13 +447,13 @@ fn rebuild_resumes_after_new_epoch_and_restart() {
 fn transfer_cursor_stays_before_page_rejected_by_full_disk() {
     let (mut fixture, pull) = start_partial_rebuild();
     fixture.advance_ms(1_000);
-    fixture.hold_disk();
+    fixture.hold_disk_completions();
     fixture.is_disk_full = true;
     respond(&mut fixture, &pull, MID_TOKEN + 1..MID_TOKEN + 3);
     fixture.is_disk_full = false;
     let ahead = next_pull(&mut fixture);
     respond(&mut fixture, &ahead, MID_TOKEN + 3..MID_TOKEN + 5);
-    fixture.release_disk();
+    fixture.release_disk_completions();
     assert_eq!(next_pull(&mut fixture).request.keys, pull.request.keys);
     assert_eq!(restart(&mut fixture), MID_TOKEN);
 }
@@ -465,14 +475,14 @@ fn transfer_restarts_when_source_directory_changes() {
 fn later_rebuild_ignores_old_checkpoint() {
     let (mut fixture, _) = start_partial_rebuild();
     let checkpoint = |fixture: &Fixture| {
-        let mut meta = fixture.table(Table::Meta).into_iter();
-        meta.find(|(key, _)| key == META_CHECKPOINT_KEY)
+        let mut meta = fixture.table_contents(Table::Meta).into_iter();
+        meta.find(|(key, _)| key == META_TRANSFER_CHECKPOINT_KEY)
     };
     let (_, earlier) = checkpoint(&fixture).unwrap();
     suspend(&mut fixture);
     next_pull(&mut fixture);
     assert_eq!(checkpoint(&fixture), None, "the quarantine deletes it");
-    fixture.write(vec![Write::meta(META_CHECKPOINT_KEY, earlier)]);
+    fixture.write_to_disk(vec![Write::put_meta(META_TRANSFER_CHECKPOINT_KEY, earlier)]);
     assert_eq!(restart(&mut fixture), 0);
 }
 
@@ -486,10 +496,10 @@ fn toggle_bucket(fixture: &mut Fixture) {
             ..BucketOptions::default()
         };
         catalogue
-            .create(node(2), "junk", &options, &config.ring)
+            .create(node_id(2), "junk", &options, &config.ring)
             .unwrap();
     }
-    fixture.adopt(&config.with_buckets(catalogue.to_bytes().into(), config.note.clone()));
+    fixture.adopt_config(&config.with_buckets(catalogue.to_bytes().into(), config.note.clone()));
 }
 
 /// Dropping the bucket merges transfer ranges that its placement had kept separate.
@@ -502,13 +512,13 @@ fn rebuild_resumes_without_gaps_after_placement_is_dropped() {
     let mut slow = None;
     for _ in 0..20 {
         for pull in fixture.take_range_reads() {
-            let tokens = pull.request.keys.tokens();
+            let tokens = pull.request.keys.token_range();
             if *tokens.start() == 0 {
                 respond(&mut fixture, &pull, 7..8);
                 slow = Some(pull.to);
             } else if *tokens.start() != 7 {
-                let page = fixture.current_transfer_page(Vec::new());
-                fixture.send_page(&pull, Ok(page));
+                let page = fixture.page_with_current_gc_epochs(Vec::new());
+                fixture.receive_peer_page(&pull, Ok(page));
                 done.push((pull.to, tokens));
             }
         }
@@ -525,7 +535,7 @@ fn rebuild_resumes_without_gaps_after_placement_is_dropped() {
     );
     assert!(pulled.len() < 2 * 16);
     done.extend(pulled);
-    for source in [node(2), node(3)] {
+    for source in [node_id(2), node_id(3)] {
         for token in (0..64).map(|partition| (partition << 58) + 8) {
             assert!(
                 done.iter()
@@ -539,17 +549,17 @@ fn rebuild_resumes_without_gaps_after_placement_is_dropped() {
 fn ring_change_resumes_exactly_after_bucket_drop_and_restart() {
     let mut fixture = Fixture::new(5);
     toggle_bucket(&mut fixture);
-    fixture.adopt(&moving_config(&fixture.config(), &[1, 2]));
-    let planned = plan::ring_change(&fixture.config(), node(1), &[Placement::new(3)]);
+    fixture.adopt_config(&ring_change_config(&fixture.config(), &[1, 2]));
+    let planned = plan::ring_change_transfers(&fixture.config(), node_id(1), &[Placement::new(3)]);
     let mut missing: Vec<_> = planned
         .iter()
         .map(|one| (one.source, one.first..=one.last))
         .collect();
     for _ in 0..3 {
         for pull in fixture.take_range_reads() {
-            missing.retain(|range| *range != (pull.to, pull.request.keys.tokens()));
-            let page = fixture.current_transfer_page(Vec::new());
-            fixture.send_page(&pull, Ok(page));
+            missing.retain(|range| *range != (pull.to, pull.request.keys.token_range()));
+            let page = fixture.page_with_current_gc_epochs(Vec::new());
+            fixture.receive_peer_page(&pull, Ok(page));
         }
         fixture.advance_ms(100);
     }

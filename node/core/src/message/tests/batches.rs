@@ -8,7 +8,7 @@ use super::samples::{record_key, samples};
 use crate::{
     message::{
         Message, RpcId,
-        batch::{FramePacker, MESSAGES_MAX, append, decode_frame},
+        batch::{FramePacker, MESSAGES_MAX, append_frame, decode_frame},
         wire::parse_single_frame,
     },
     model::gc_epoch::GcEpoch,
@@ -21,7 +21,7 @@ fn frames(messages: impl IntoIterator<Item = Message>) -> Vec<Frame> {
     }
     let encode = |messages: Vec<Message>| {
         let mut out = BytesMut::new();
-        append(&messages, &mut out).unwrap();
+        append_frame(&messages, &mut out).unwrap();
         parse_single_frame(&out.freeze()).unwrap()
     };
     packer.into_frames().into_iter().map(encode).collect()

@@ -14,35 +14,35 @@ use quorate_wire::{
 use crate::{
     message::{
         anti_entropy::*,
-        feed::*,
-        fetch::*,
+        change_feed::*,
+        config_paxos::{Ballot, Vote},
+        fetch_record::*,
         gc::*,
         handoff::*,
         hint::*,
         maintenance::{AskCompaction, AskScrub, DiscardQuarantined, Drain, *},
-        paxos::{Ballot, Vote},
-        range::*,
-        ring::*,
-        strong::*,
+        range_read::*,
+        ring_change::*,
+        strong_paxos::*,
         *,
     },
     model::{
         gc_epoch::GcEpoch,
         versions::{
             Actor, Dot, HlcTimestamp, VersionVector,
-            counter::{CompactedBase, WindowEnd},
+            counter::{CompactedBase, TtlWindowEnd},
             strong::Round,
         },
     },
     storage::{
         RecordKey,
-        feed::{LogPosition, LoggedChange},
-        gap::Gap,
-        identity::{
+        change_log::{LogPosition, LoggedChange},
+        data_dir_identity::{
             Incarnations,
-            incarnation_table::{Announcement, DirectoryVerdict, KnownIncarnation},
+            member_incarnations::{DataDirAnnouncement, DataDirVerdict, KnownIncarnation},
         },
-        merkle_trie::Prefix,
+        lost_range::Gap,
+        merkle_trie::TokenPrefix,
         scan::{ScanOrder, StoreRange},
     },
 };
@@ -86,7 +86,7 @@ pub(super) fn samples() -> Vec<Message> {
         vec![Message::Redis {
             note: Bytes::from_static(b"note"),
         }],
-        vec![Message::Load(Box::new(LoadReport {
+        vec![Message::Load(Box::new(ClientTrafficReport {
             second: 1,
             reads: 2,
             read_times: vec![(40, 2)],
@@ -105,34 +105,34 @@ fn range_reads() -> Vec<Message> {
         item: None,
     };
     let kinds = [
-        RangeKind::Keys {
+        RangeReadPurpose::Keys {
             bucket,
             prefix: KEY,
         },
-        RangeKind::Items {
+        RangeReadPurpose::Items {
             collection: record_key(),
             values: true,
         },
-        RangeKind::Index(7),
-        RangeKind::Changes(LogRequest {
+        RangeReadPurpose::Index(7),
+        RangeReadPurpose::Changes(LogRequest {
             interest,
             after: Some(LogPosition(4, 5)),
             starts_watch: true,
         }),
-        RangeKind::Inspection,
-        RangeKind::Transfer {
+        RangeReadPurpose::Inspection,
+        RangeReadPurpose::Transfer {
             existing_hashes: [1, u64::MAX].into(),
             skipped_placements: vec![Placement::new(2)],
             only_bucket: None,
             bytes_max: 100,
         },
-        RangeKind::Quarantine,
-        RangeKind::Records {
+        RangeReadPurpose::Quarantine,
+        RangeReadPurpose::Records {
             bucket,
             prefix: KEY,
             values: true,
         },
-        RangeKind::Digest {
+        RangeReadPurpose::Digest {
             expected: 7,
             only_bucket: Some(bucket),
         },
@@ -163,7 +163,7 @@ fn range_reads() -> Vec<Message> {
         Message::FindAbsent {
             id: ID,
             epoch: RingEpoch::FIRST,
-            request: FindAbsent {
+            request: FindAbsentKeys {
                 keys: vec![record_key()],
             },
         },
@@ -252,7 +252,7 @@ fn wide_leaves_and_compaction() -> Vec<Message> {
         TreeMessage::Subranges { hashes: vec![6] },
     ];
     let base = CompactedBase {
-        sums: [(WindowEnd(9), -3)].into(),
+        sums: [(TtlWindowEnd(9), -3)].into(),
         upto_ms: 8,
         ..CompactedBase::default()
     };
@@ -320,7 +320,7 @@ fn digest_reads() -> [Message; 2] {
     let response = Message::Fetched {
         id: ID,
         reply: FetchReply {
-            state: ReplicaState::Present(RECORD),
+            state: ReplicaKeyState::Present(RECORD),
             suspect: false,
             digest: true,
             gc_epoch: GcEpoch::ZERO,
@@ -338,12 +338,12 @@ fn replication() -> Vec<Message> {
         WriteAck::Failed("poisoned".to_owned()),
     ];
     let states = [
-        ReplicaState::Absent,
-        ReplicaState::Present(RECORD),
-        ReplicaState::Unreadable,
+        ReplicaKeyState::Absent,
+        ReplicaKeyState::Present(RECORD),
+        ReplicaKeyState::Unreadable,
     ];
     let mut all = vec![
-        Message::Relay(Box::new(Relay {
+        Message::Relay(Box::new(RelayedReplicate {
             coordinator: NodeId::new(1),
             forward_to: vec![NodeId::new(2)],
             id: ID,
@@ -373,7 +373,7 @@ fn replication() -> Vec<Message> {
     all.extend(states.map(|state| Message::Fetched {
         id: ID,
         reply: FetchReply {
-            suspect: state == ReplicaState::Absent,
+            suspect: state == ReplicaKeyState::Absent,
             state,
             digest: false,
             gc_epoch: GcEpoch::ZERO,
@@ -401,7 +401,7 @@ fn deltas_and_cached_reads() -> [Message; 3] {
         Message::Fetched {
             id: ID,
             reply: FetchReply {
-                state: ReplicaState::NotModified,
+                state: ReplicaKeyState::NotModified,
                 suspect: false,
                 digest: false,
                 gc_epoch: GcEpoch::ZERO,
@@ -424,7 +424,7 @@ fn forwarding_and_status() -> Vec<Message> {
     vec![
         Message::Forward(ForwardRequest {
             id: ID,
-            principal: Principal::internal("ann", Role::Write),
+            principal: Principal::for_internal_request("ann", Role::Write),
             bucket: BucketId(1),
             time_left: Duration::from_millis(4_999),
             write: write(),
@@ -471,10 +471,12 @@ fn gossip() -> Vec<Message> {
 }
 
 fn announcements() -> Vec<Message> {
-    let incarnations = Incarnations::default().with_next(0x11).with_next(0x22);
+    let incarnations = Incarnations::default()
+        .with_next_incarnation(0x11)
+        .with_next_incarnation(0x22);
     let uuid = NodeUuid::new(0xabcd);
     let boot = 2;
-    let announcement = Announcement {
+    let announcement = DataDirAnnouncement {
         uuid,
         boot,
         incarnations,
@@ -494,19 +496,19 @@ fn announcements() -> Vec<Message> {
     vec![
         announce(None, Vec::new()),
         announce(Some(NodeUuid::new(1)), vec![known]),
-        Message::Announced(AnnounceResponse {
+        Message::Announced(DataDirAnnounceResponse {
             uuid,
             number: 2,
             nonce: 0x22,
-            verdict: DirectoryVerdict::Rejected,
+            verdict: DataDirVerdict::Rejected,
             epoch: RingEpoch::new(4),
             counts_for_reads: false,
         }),
-        Message::Announced(AnnounceResponse {
+        Message::Announced(DataDirAnnounceResponse {
             uuid,
             number: 3,
             nonce: 0x33,
-            verdict: DirectoryVerdict::Accepted,
+            verdict: DataDirVerdict::Accepted,
             epoch: RingEpoch::new(5),
             counts_for_reads: true,
         }),
@@ -687,9 +689,9 @@ fn maintenance() -> Vec<Message> {
             largest: vec![<_>::default()],
             ..<_>::default()
         })),
-        MaintenanceMessage::AskSlow(AskSlow { limit: 2 }),
+        MaintenanceMessage::AskSlow(AskSlowLog { limit: 2 }),
         MaintenanceMessage::Slow(vec![<_>::default()]),
-        MaintenanceMessage::AcceptLoss(AcceptLoss {
+        MaintenanceMessage::AcceptLoss(AcceptDataLoss {
             ranges: vec![quorate_wire::LostRange {
                 bucket: "b".to_owned(),
                 bucket_id: 1,

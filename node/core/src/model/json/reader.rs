@@ -14,7 +14,7 @@ use serde::{
 };
 use serde_json::value::RawValue;
 
-use super::tree::{Json, Object, pointer};
+use super::tree::{Json, Object, json_pointer};
 
 /// Maximum nesting depth of objects and arrays. The document itself is level 1.
 pub const DEPTH_MAX: usize = 32;
@@ -23,7 +23,7 @@ pub const FIELDS_MAX: usize = 1_024;
 /// Maximum length of a field name, in bytes of unescaped UTF-8.
 pub const NAME_BYTES_MAX: usize = 1_024;
 
-const REPEATED_NAME: &str = "a field name is repeated";
+const DUPLICATE_FIELD_ERROR: &str = "a field name is repeated";
 
 /// The reason why a document or patch is invalid, and the position of the error.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -116,7 +116,7 @@ impl Reader<'_> {
         token
     }
 
-    fn descend<E: Error>(&mut self) -> Result<(), E> {
+    fn increase_depth<E: Error>(&mut self) -> Result<(), E> {
         self.depth += 1;
         if self.depth > DEPTH_MAX {
             return Err(E::custom(format!(
@@ -139,7 +139,7 @@ impl Reader<'_> {
         } else {
             "the value is not JSON: "
         };
-        let place = pointer(self.error_path.iter().rev());
+        let place = json_pointer(self.error_path.iter().rev());
         BadDocument(if place.is_empty() {
             format!("{prefix}{error}")
         } else {
@@ -192,14 +192,14 @@ impl<'a> Visitor<'a> for TreeBuilder<'_, 'a> {
 
     fn visit_map<A: MapAccess<'a>>(self, mut fields: A) -> Result<Json, A::Error> {
         let reader = self.0;
-        reader.descend::<A::Error>()?;
+        reader.increase_depth::<A::Error>()?;
         let mut object = Object::new();
         while let Some(quoted) = fields.next_key::<&RawValue>()? {
             reader.skip_token(quoted);
             let name = unescape_name::<A::Error>(quoted)?.into_owned();
             reader.fields += 1;
             let value = if object.contains_key(&name) {
-                Err(Error::custom(REPEATED_NAME))
+                Err(Error::custom(DUPLICATE_FIELD_ERROR))
             } else if reader.fields > reader.fields_max {
                 Err(Error::custom(format!(
                     "the JSON has more than {} fields (limit document_fields)",
@@ -248,7 +248,7 @@ impl<'a> Visitor<'a> for ArrayCopier<'_, 'a> {
 
     fn visit_map<A: MapAccess<'a>>(self, mut fields: A) -> Result<(), A::Error> {
         let reader = self.0;
-        reader.descend::<A::Error>()?;
+        reader.increase_depth::<A::Error>()?;
         reader.array_text.push(b'{');
         let mut names = BTreeSet::new();
         while let Some(quoted) = fields.next_key::<&RawValue>()? {
@@ -259,7 +259,7 @@ impl<'a> Visitor<'a> for ArrayCopier<'_, 'a> {
             let copied = if names.insert(name.clone()) {
                 fields.next_value_seed(ArrayCopier(reader))
             } else {
-                Err(Error::custom(REPEATED_NAME))
+                Err(Error::custom(DUPLICATE_FIELD_ERROR))
             };
             copied.inspect_err(|_| reader.error_path.push(name.into_owned()))?;
             reader.array_text.push(b',');
@@ -270,7 +270,7 @@ impl<'a> Visitor<'a> for ArrayCopier<'_, 'a> {
 
     fn visit_seq<A: SeqAccess<'a>>(self, mut elements: A) -> Result<(), A::Error> {
         let reader = self.0;
-        reader.descend::<A::Error>()?;
+        reader.increase_depth::<A::Error>()?;
         reader.array_text.push(b'[');
         for index in 0_usize.. {
             let copied = elements.next_element_seed(ArrayCopier(reader));

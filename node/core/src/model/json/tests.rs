@@ -16,7 +16,7 @@ fn parse_error(text: &str) -> String {
 
 #[test]
 fn merge_patch_matches_rfc_7396_examples() {
-    for [target, patch, result] in sample::RFC_EXAMPLES {
+    for [target, patch, result] in test_documents::RFC_EXAMPLES {
         let mut document = read(target).unwrap();
         merge_patch(&mut document, &read(patch).unwrap());
         assert_eq!(render(&document), *result);
@@ -102,8 +102,8 @@ fn parse_enforces_depth_name_and_field_limits() {
 proptest! {
     #[test]
     fn merge_patch_matches_json_patch_crate(
-        mut theirs in sample::object(),
-        patches in vec(sample::object(), 1..8),
+        mut theirs in test_documents::arbitrary_object(),
+        patches in vec(test_documents::arbitrary_object(), 1..8),
     ) {
         let mut ours = read(&theirs.to_string()).unwrap();
         for patch in patches {
@@ -115,7 +115,7 @@ proptest! {
 
     #[test]
     fn parse_agrees_with_serde_json_on_corrupt_text(
-        document in sample::object(),
+        document in test_documents::arbitrary_object(),
         changes in vec((any::<Index>(), prop::sample::select(&b"{}[],:\" 1\\"[..])), 1..3),
     ) {
         let mut text = format!("{document:#}").into_bytes();

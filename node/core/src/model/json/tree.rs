@@ -92,7 +92,7 @@ pub fn write_name(out: &mut Vec<u8>, name: &str) {
 }
 
 /// Returns the JSON pointer (RFC 6901) of a path of names.
-pub fn pointer(path: impl IntoIterator<Item = impl AsRef<str>>) -> String {
+pub fn json_pointer(path: impl IntoIterator<Item = impl AsRef<str>>) -> String {
     let mut pointer = String::new();
     for name in path {
         pointer.push('/');

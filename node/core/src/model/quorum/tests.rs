@@ -15,13 +15,14 @@ fn nodes(set: u8) -> Nodes {
 }
 
 fn quorum(threshold: Threshold, owners: u8, second: u8) -> Quorum {
-    let [first, second] = [owners, second].map(|set| Quorum::all_of(nodes(set)));
-    first.joint(second).with_threshold(threshold)
+    let [first, second] = [owners, second].map(|set| Quorum::requiring_all(nodes(set)));
+    first.joint_with(second).with_threshold(threshold)
 }
 
 fn any_quorum() -> impl Strategy<Value = Quorum> {
     let threshold = prop_oneof![
-        (1..=8_u8, 0..=8_u8).prop_map(|(total, primaries)| Threshold::count(total, primaries)),
+        (1..=8_u8, 0..=8_u8)
+            .prop_map(|(total, primaries)| Threshold::from_counts(total, primaries)),
         Just(Threshold::Majority),
         Just(Threshold::Half),
         Just(Threshold::All),
@@ -44,9 +45,9 @@ fn joint_quorum_scales_bucket_w_but_not_request_w() {
         ..BucketInfo::default()
     };
     for (request_w, needed) in [(None, 3), (Some(2), 2)] {
-        let threshold = Threshold::write(&bucket, request_w, None);
-        let old = Quorum::of_groups(threshold, [(&nodes[..3], 3)]);
-        let joint = old.joint(Quorum::of_groups(threshold, [(&nodes[3..], 5)]));
+        let threshold = Threshold::for_write(&bucket, request_w, None);
+        let old = Quorum::from_voter_groups(threshold, [(&nodes[..3], 3)]);
+        let joint = old.joint_with(Quorum::from_voter_groups(threshold, [(&nodes[3..], 5)]));
         assert_eq!(joint.votes_missing(|node| node.get() < 3), needed);
     }
 }
@@ -59,13 +60,13 @@ proptest! {
         let [r, w, pr, pw] = picks.map(|pick| 1 + pick % n);
         let old = BucketInfo { n, r, w, pr, pw, ..BucketInfo::default() };
         let mut new = old.clone();
-        QuorumSettings::of(&old).scaled(new_n).apply_to(&mut new);
+        QuorumSettings::from_bucket(&old).scaled_to_replicas(new_n).apply_to_bucket(&mut new);
         prop_assert!(r + w <= n || new.r + new.w > new_n);
         prop_assert!([new.r, new.w, new.pr, new.pw].iter().all(|quorum| *quorum <= new_n));
         for (replicas, writer) in (1..=new_n).flat_map(|count| [(count, &old), (count, &new)]) {
             let owners = usize::from(replicas);
-            let read = Threshold::of_reads(&new).for_replica_count(replicas);
-            let write = Threshold::of_writes(writer).for_replica_count(replicas);
+            let read = Threshold::default_for_reads(&new).for_replica_count(replicas);
+            let write = Threshold::default_for_writes(writer).for_replica_count(replicas);
             let overlaps = read.votes_needed(owners) + write.votes_needed(owners) > owners;
             prop_assert!(r.max(pr) + w.max(pw) <= n || overlaps);
             let votes = read.primary_votes_needed(owners) + write.primary_votes_needed(owners);
@@ -80,11 +81,11 @@ proptest! {
         // `old` and `new` are bit sets of owners. The replication factor n may exceed the size of either.
         let n = u8::try_from(old.count_ones().max(new.count_ones())).unwrap() + spare;
         let w = 1 + pick % n;
-        let write = Threshold::count(w, 0);
+        let write = Threshold::from_counts(w, 0);
         for (write, read) in [
-            (write, Threshold::count(n + 1 - w, 0)),
-            (write, write.overlapping().for_replica_count(n)),
-            (Threshold::Majority, write.overlapping().for_replica_count(n)),
+            (write, Threshold::from_counts(n + 1 - w, 0)),
+            (write, write.overlapping_read_threshold().for_replica_count(n)),
+            (Threshold::Majority, write.overlapping_read_threshold().for_replica_count(n)),
             (Threshold::Majority, Threshold::Majority),
             (Threshold::Half, Threshold::Majority),
         ] {
@@ -109,8 +110,8 @@ proptest! {
             (SloppyFallbacks::Replacing(&few), SloppyFallbacks::Replacing(&many)),
             (SloppyFallbacks::Spare(&few), SloppyFallbacks::Spare(&many)),
         ] {
-            let was_met = quorum.is_met_with(in_set(agreed), few);
-            prop_assert!(!was_met || quorum.is_met_with(in_set(agreed | more), many));
+            let was_met = quorum.is_met_with_fallbacks(in_set(agreed), few);
+            prop_assert!(!was_met || quorum.is_met_with_fallbacks(in_set(agreed | more), many));
         }
         prop_assert!(quorum.is_met(in_set(u8::MAX)) && !quorum.is_met(in_set(0)));
     }
@@ -132,7 +133,7 @@ proptest! {
         quorum in any_quorum(), agreed in any::<u8>(),
     ) {
         let of_voters = quorum.is_met(|node| quorum.has_voter(node) && in_set(agreed)(node));
-        let twice = quorum.is_met_with(in_set(agreed), SloppyFallbacks::Replacing(&nodes(agreed)));
+        let twice = quorum.is_met_with_fallbacks(in_set(agreed), SloppyFallbacks::Replacing(&nodes(agreed)));
         prop_assert_eq!(twice, of_voters);
     }
 }
@@ -149,15 +150,15 @@ fn fallbacks_count_towards_w_but_not_pw() {
             let shortfall = quorum.shortfall(in_set(0b001), usable_fallbacks);
             shortfall.map(|short| (short.needed, short.of_primaries))
         };
-        assert_eq!(short(Threshold::count(3, 1)), None);
-        assert_eq!(short(Threshold::count(3, 2)), Some((2, true)));
+        assert_eq!(short(Threshold::from_counts(3, 1)), None);
+        assert_eq!(short(Threshold::from_counts(3, 2)), Some((2, true)));
         assert_eq!(short(Threshold::Majority), Some((2, true)));
     }
 }
 
 #[test]
 fn joint_quorum_caps_threshold_per_ring() {
-    let growing = quorum(Threshold::count(2, 0), 0b001, 0b111);
+    let growing = quorum(Threshold::from_counts(2, 0), 0b001, 0b111);
     let shortfall = growing
         .shortfall(in_set(0b001), SloppyFallbacks::NONE)
         .unwrap();
@@ -169,7 +170,11 @@ fn joint_quorum_caps_threshold_per_ring() {
 
 #[test]
 fn quorum_without_owners_is_never_met() {
-    for threshold in [Threshold::count(2, 0), Threshold::Half, Threshold::All] {
+    for threshold in [
+        Threshold::from_counts(2, 0),
+        Threshold::Half,
+        Threshold::All,
+    ] {
         assert!(!quorum(threshold, 0, 0).is_met(in_set(u8::MAX)));
     }
 }

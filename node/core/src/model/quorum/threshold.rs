@@ -24,7 +24,7 @@ pub enum Threshold {
         /// PR or PW. Only the owners themselves count.
         primaries: u8,
         /// Set if a number comes from the bucket's settings, and so is scaled to each site's replica count.
-        inherited: Option<BucketDefaults>,
+        inherited: Option<InheritedFromBucket>,
     },
     /// The smallest read quorum that overlaps every majority and every write quorum of size W.
     Overlapping {
@@ -43,7 +43,7 @@ pub enum Threshold {
 
 /// Records which numbers of a threshold were omitted by the request, and come from the bucket's settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct BucketDefaults {
+pub struct InheritedFromBucket {
     settings: QuorumSettings,
     is_read: bool,
     inherits_total: bool,
@@ -63,7 +63,7 @@ pub struct QuorumSettings {
 impl QuorumSettings {
     /// Returns the settings of a bucket.
     #[must_use]
-    pub const fn of(bucket: &BucketInfo) -> Self {
+    pub const fn from_bucket(bucket: &BucketInfo) -> Self {
         Self {
             n: bucket.n,
             r: bucket.r,
@@ -74,7 +74,7 @@ impl QuorumSettings {
     }
 
     /// Gives a bucket these settings.
-    pub const fn apply_to(self, bucket: &mut BucketInfo) {
+    pub const fn apply_to_bucket(self, bucket: &mut BucketInfo) {
         bucket.n = self.n;
         bucket.r = self.r;
         bucket.w = self.w;
@@ -85,7 +85,7 @@ impl QuorumSettings {
     /// Scales the settings to `n` replicas, so that a majority stays a majority. R and PR are then raised to
     /// preserve any overlap with W and PW, so R + W > N stays true.
     #[must_use]
-    pub fn scaled(self, n: u8) -> Self {
+    pub fn scaled_to_replicas(self, n: u8) -> Self {
         if n == self.n {
             return self;
         }
@@ -132,7 +132,7 @@ fn rescale(quorum: u8, from: u8, to: u8) -> u8 {
 impl Threshold {
     /// Returns the threshold for R and PR, or for W and PW.
     #[must_use]
-    pub const fn count(total: u8, primaries: u8) -> Self {
+    pub const fn from_counts(total: u8, primaries: u8) -> Self {
         Self::Count {
             total,
             primaries,
@@ -142,13 +142,13 @@ impl Threshold {
 
     /// Returns the threshold of a read. The bucket supplies the numbers that the request leaves out.
     #[must_use]
-    pub fn read(bucket: &BucketInfo, r: Option<u8>, pr: Option<u8>) -> Self {
+    pub fn for_read(bucket: &BucketInfo, r: Option<u8>, pr: Option<u8>) -> Self {
         Self::from_request(bucket, true, r, pr)
     }
 
     /// Returns the threshold of a write. The bucket supplies the numbers that the request leaves out.
     #[must_use]
-    pub fn write(bucket: &BucketInfo, w: Option<u8>, pw: Option<u8>) -> Self {
+    pub fn for_write(bucket: &BucketInfo, w: Option<u8>, pw: Option<u8>) -> Self {
         Self::from_request(bucket, false, w, pw)
     }
 
@@ -158,11 +158,11 @@ impl Threshold {
         total: Option<u8>,
         primaries: Option<u8>,
     ) -> Self {
-        let settings = QuorumSettings::of(bucket);
+        let settings = QuorumSettings::from_bucket(bucket);
         let own = Self::Count {
             total: total.unwrap_or(0),
             primaries: primaries.unwrap_or(0),
-            inherited: Some(BucketDefaults {
+            inherited: Some(InheritedFromBucket {
                 settings,
                 is_read,
                 inherits_total: total.is_none(),
@@ -202,18 +202,18 @@ impl Threshold {
 
     /// Returns the threshold of a read that uses the bucket's settings.
     #[must_use]
-    pub fn of_reads(bucket: &BucketInfo) -> Self {
-        Self::of_bucket(bucket, Self::read(bucket, None, None))
+    pub fn default_for_reads(bucket: &BucketInfo) -> Self {
+        Self::configured_or_majority(bucket, Self::for_read(bucket, None, None))
     }
 
     /// Returns the threshold of a write that uses the bucket's settings.
     #[must_use]
-    pub fn of_writes(bucket: &BucketInfo) -> Self {
-        Self::of_bucket(bucket, Self::write(bucket, None, None))
+    pub fn default_for_writes(bucket: &BucketInfo) -> Self {
+        Self::configured_or_majority(bucket, Self::for_write(bucket, None, None))
     }
 
-    fn of_bucket(bucket: &BucketInfo, configured: Self) -> Self {
-        if mode::of(bucket).has_tunable_quorums() {
+    fn configured_or_majority(bucket: &BucketInfo, configured: Self) -> Self {
+        if mode::bucket_rules(bucket).has_tunable_quorums() {
             configured
         } else {
             Self::Majority
@@ -221,14 +221,14 @@ impl Threshold {
     }
 
     /// Returns this threshold without PR or PW.
-    pub(super) fn without_primaries(self) -> Self {
+    pub(super) fn without_primary_minimum(self) -> Self {
         match self {
             Self::Count {
                 total, inherited, ..
             } => Self::Count {
                 total,
                 primaries: 0,
-                inherited: inherited.map(|inherited| BucketDefaults {
+                inherited: inherited.map(|inherited| InheritedFromBucket {
                     inherits_primaries: false,
                     ..inherited
                 }),
@@ -239,7 +239,7 @@ impl Threshold {
 
     /// Returns a read threshold whose quorums overlap every majority, and every quorum of this write.
     #[must_use]
-    pub fn overlapping(self) -> Self {
+    pub fn overlapping_read_threshold(self) -> Self {
         match self {
             Self::Count {
                 total, inherited, ..
@@ -260,10 +260,10 @@ impl Threshold {
             Self::Count {
                 inherited: Some(inherited),
                 ..
-            } => self.with_settings(inherited.settings.scaled(replicas)),
-            Self::Overlapping { w, bucket_n: of } => {
-                let unwritten = replicas.saturating_sub(rescale(w, of, replicas));
-                Self::count(unwritten.max(replicas / 2) + 1, 0)
+            } => self.with_settings(inherited.settings.scaled_to_replicas(replicas)),
+            Self::Overlapping { w, bucket_n } => {
+                let unwritten = replicas.saturating_sub(rescale(w, bucket_n, replicas));
+                Self::from_counts(unwritten.max(replicas / 2) + 1, 0)
             }
             Self::Count { .. } | Self::Majority | Self::Half | Self::All => self,
         }

@@ -58,7 +58,7 @@ pub(crate) fn put_version_vector(out: &mut BytesMut, vector: &VersionVector) {
 /// Serializes a version vector for messages between nodes, as a byte string in the compact encoding.
 impl Serialize for VersionVector {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let mut out = BytesMut::with_capacity(vector_bytes(self));
+        let mut out = BytesMut::with_capacity(estimated_vector_size(self));
         put_version_vector(&mut out, self);
         serializer.serialize_bytes(&out)
     }
@@ -74,7 +74,7 @@ impl<'de> Deserialize<'de> for VersionVector {
 }
 
 /// Returns the approximate encoded size of a version vector, in bytes.
-pub(crate) fn vector_bytes(vector: &VersionVector) -> usize {
+pub(crate) fn estimated_vector_size(vector: &VersionVector) -> usize {
     2 + vector.len() * (16 + 1 + 3 + 3)
 }
 
@@ -85,24 +85,24 @@ pub(crate) struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    pub(crate) const fn new(rest: &'a [u8]) -> Self {
-        Self { unread: rest }
+    pub(crate) const fn new(unread: &'a [u8]) -> Self {
+        Self { unread }
     }
 
-    pub(crate) fn array<const N: usize>(&mut self) -> Result<[u8; N], Malformed> {
+    pub(crate) fn read_array<const N: usize>(&mut self) -> Result<[u8; N], Malformed> {
         let (head, tail) = self.unread.split_first_chunk().ok_or(Malformed)?;
         self.unread = tail;
         Ok(*head)
     }
 
-    pub(crate) fn slice(&mut self, count: usize) -> Result<&'a [u8], Malformed> {
+    pub(crate) fn read_slice(&mut self, count: usize) -> Result<&'a [u8], Malformed> {
         let (head, tail) = self.unread.split_at_checked(count).ok_or(Malformed)?;
         self.unread = tail;
         Ok(head)
     }
 
-    pub(crate) fn byte(&mut self) -> Result<u8, Malformed> {
-        Ok(self.array::<1>()?[0])
+    pub(crate) fn read_byte(&mut self) -> Result<u8, Malformed> {
+        Ok(self.read_array::<1>()?[0])
     }
 
     #[inline]
@@ -120,7 +120,7 @@ impl<'a> Reader<'a> {
         Ok(value)
     }
 
-    pub(crate) fn signed(&mut self) -> Result<i64, Malformed> {
+    pub(crate) fn read_signed(&mut self) -> Result<i64, Malformed> {
         let bits = self.varint()?;
         Ok((bits >> 1).cast_signed() ^ -(bits & 1).cast_signed())
     }
@@ -128,7 +128,7 @@ impl<'a> Reader<'a> {
     fn long_varint(&mut self) -> Result<u64, Malformed> {
         let mut value = 0;
         for shift in [0, 7, 14, 21, 28, 35, 42, 49, 56, 63] {
-            let byte = self.byte()?;
+            let byte = self.read_byte()?;
             let bits = u64::from(byte & 0x7f);
             // The tenth byte holds only one bit. The last byte may be zero only if it is also the
             // first.
@@ -144,19 +144,19 @@ impl<'a> Reader<'a> {
 
     /// Reads the length of a list whose items take at least `item_bytes_min` bytes. Fails if the remaining
     /// input is too short for that many items.
-    pub(crate) fn count(&mut self, item_bytes_min: usize) -> Result<usize, Malformed> {
+    pub(crate) fn read_count(&mut self, item_bytes_min: usize) -> Result<usize, Malformed> {
         let count = usize::try_from(self.varint()?).map_err(|_| Malformed)?;
         let fits = count <= self.unread.len() / item_bytes_min;
         fits.then_some(count).ok_or(Malformed)
     }
 
     pub(crate) fn version_vector(&mut self) -> Result<VersionVector, Malformed> {
-        let groups = self.count(19)?;
+        let groups = self.read_count(19)?;
         let mut entries = Vec::with_capacity(groups * 2);
         for _ in 0..groups {
-            let uuid = NodeUuid::new(u128::from_be_bytes(self.array()?));
+            let uuid = NodeUuid::new(u128::from_be_bytes(self.read_array()?));
             let mut epoch = 0_u64;
-            let epochs = self.count(2)?;
+            let epochs = self.read_count(2)?;
             if epochs == 0 {
                 return Err(Malformed);
             }

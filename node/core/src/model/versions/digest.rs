@@ -42,7 +42,7 @@ pub fn listing_digest(values: impl IntoIterator<Item: Borrow<Version>>) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::versions::tests::sample::{dot_allocator, put};
+    use crate::model::versions::tests::fixtures::{dot_allocator, put};
 
     #[test]
     fn digest_changes_when_tombstone_is_added() {

@@ -1,7 +1,7 @@
 //! Identifiers for a node's sequence of writes to a key (actor), for one write (dot), and for a client's
 //! request (operation id).
 //!
-//! A dot is never reused, even if data is lost or restored; see [`super::actor_rules`].
+//! A dot is never reused, even if data is lost or restored; see [`super::new_actor_rules`].
 
 use std::fmt;
 
@@ -24,7 +24,7 @@ pub struct Actor {
 impl Actor {
     /// True for a placeholder actor that belongs to no node. Modes that derive their version vector from
     /// other state, such as counters, add one.
-    pub(crate) fn is_synthetic(self) -> bool {
+    pub(crate) fn is_placeholder(self) -> bool {
         self.uuid == NodeUuid::ANY
     }
 }
@@ -69,9 +69,9 @@ impl OpHash {
     /// Makes a hash for a test. Small numbers belong to different writers.
     #[cfg(test)]
     pub(crate) const fn new(number: u64) -> Self {
-        let position = number.rotate_left(u16::BITS);
+        let writer_and_seq = number.rotate_left(u16::BITS);
         Self {
-            writer_and_seq: position,
+            writer_and_seq,
             id_hash: 0,
         }
     }
@@ -79,9 +79,9 @@ impl OpHash {
     /// Decodes what [`to_bytes`](Self::to_bytes) returned.
     #[must_use]
     pub const fn from_bytes(bytes: [u8; Self::BYTES]) -> Self {
-        let [position @ .., a, b, c, d] = bytes;
+        let [writer_and_seq @ .., a, b, c, d] = bytes;
         Self {
-            writer_and_seq: u64::from_le_bytes(position),
+            writer_and_seq: u64::from_le_bytes(writer_and_seq),
             id_hash: u32::from_le_bytes([a, b, c, d]),
         }
     }
@@ -113,7 +113,7 @@ impl OpId {
     pub(super) fn first_sent_ms(self, applied_ms: u64) -> u64 {
         const DAY_MS: u64 = 24 * 3_600 * 1_000;
         let credible = applied_ms.saturating_sub(DAY_MS)..=applied_ms;
-        match OpIdParts::of(self.id) {
+        match OpIdParts::from_op_id(self.id) {
             OpIdParts::Sequenced { date_ms, .. } if credible.contains(&date_ms) => date_ms,
             OpIdParts::Sequenced { .. } | OpIdParts::UuidV7 { .. } | OpIdParts::Opaque => {
                 applied_ms
@@ -132,17 +132,17 @@ impl OpId {
         out[..8].copy_from_slice(&self.principal.to_le_bytes());
         out[8..].copy_from_slice(&self.id.to_le_bytes());
         let whole = xxh3_128(&out);
-        let position = match OpIdParts::of(self.id) {
+        let writer_and_seq = match OpIdParts::from_op_id(self.id) {
             OpIdParts::Sequenced { writer, number, .. } => {
                 let writer = xxh3_64_with_seed(&writer.to_le_bytes(), self.principal);
                 writer << u16::BITS | u64::from(number)
             }
             OpIdParts::UuidV7 { .. } | OpIdParts::Opaque => (whole >> 64) as u64,
         };
-        let check = whole as u32;
+        let id_hash = whole as u32;
         OpHash {
-            writer_and_seq: position,
-            id_hash: check,
+            writer_and_seq,
+            id_hash,
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Implements the two ways in which a replica changes a version set: coordinating a write, and merging a
 //! state received from another node.
 //!
-//! Both start a new epoch (a new actor) when [`actor_rules`] require it. The epoch comes from a *lease*: a
+//! Both start a new epoch (a new actor) when [`new_actor_rules`] require it. The epoch comes from a *lease*: a
 //! range of numbers already reserved on disk. The functions themselves store nothing. The caller may
 //! send the returned version set to other replicas immediately, but must acknowledge only after it is on
 //! disk. `NewActorRule::Restart` covers a crash in between.
@@ -11,20 +11,20 @@ use quorate_ring::NodeUuid;
 use quorate_wire::ContentType;
 
 use super::{
-    actor_rules::{self, NewActorRule},
-    context::Context,
+    causal_context::Context,
     dot::{Actor, Dot, OpId, short_hash},
-    retry::RetryStatus,
-    timestamp::HlcTimestamp,
-    version_set::{EqualDotsDiffer, Sibling, VersionSet},
+    hlc_timestamp::HlcTimestamp,
+    new_actor_rules::{self, NewActorRule},
+    retry_status::RetryStatus,
+    version_set::{DotCollision, Sibling, VersionSet},
     version_vector::VersionVector,
 };
 
 /// How many actor epochs a node reserves with one durable write. Each new key uses one.
-pub const EPOCH_LEASE: u64 = 10_000;
+pub const ACTOR_EPOCHS_PER_LEASE: u64 = 10_000;
 
 /// The node reserves more actor epochs when fewer than this are left.
-const EPOCHS_LOW_WATERMARK: u64 = EPOCH_LEASE / 5;
+const EPOCHS_LOW_WATERMARK: u64 = ACTOR_EPOCHS_PER_LEASE / 5;
 
 /// Hands out actor epochs: the numbers that, with the node's UUID, form an [`Actor`]. Each is used once,
 /// and comes from a range reserved on disk (the *lease*).
@@ -40,7 +40,7 @@ pub struct DotAllocator {
 /// next reservation is not durable yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("all leased key epochs are used and the next lease is not durable yet")]
-pub struct LeaseExhausted;
+pub struct EpochLeaseExhausted;
 
 impl DotAllocator {
     /// Creates an allocator for the epochs from `lease_start` up to, but not including, `lease_end`. No
@@ -74,7 +74,7 @@ impl DotAllocator {
 
     /// The exclusive end of the range of actor epochs that is reserved on disk.
     #[must_use]
-    pub const fn lease_end(&self) -> u64 {
+    pub const fn reserved_epochs_end(&self) -> u64 {
         self.lease_end
     }
 
@@ -91,9 +91,9 @@ impl DotAllocator {
     /// # Errors
     ///
     /// If the durable lease is used up.
-    pub const fn allocate_epoch(&mut self) -> Result<u64, LeaseExhausted> {
+    pub const fn allocate_epoch(&mut self) -> Result<u64, EpochLeaseExhausted> {
         if self.lease_end <= self.next_epoch {
-            return Err(LeaseExhausted);
+            return Err(EpochLeaseExhausted);
         }
         let epoch = self.next_epoch;
         self.next_epoch += 1;
@@ -101,11 +101,11 @@ impl DotAllocator {
     }
 
     /// Returns a new end for the reserved range of epochs, once four fifths of the range are used. The
-    /// caller stores the new end durably, and then passes it to [`extend_lease`](Self::extend_lease).
+    /// caller stores the new end durably, and then passes it to [`extend_reserved_epochs`](Self::extend_reserved_epochs).
     #[must_use]
-    pub const fn next_lease_end(&self) -> Option<u64> {
+    pub const fn next_reserved_epochs_end(&self) -> Option<u64> {
         if self.lease_end - self.next_epoch <= EPOCHS_LOW_WATERMARK {
-            Some(self.lease_end + EPOCH_LEASE)
+            Some(self.lease_end + ACTOR_EPOCHS_PER_LEASE)
         } else {
             None
         }
@@ -116,7 +116,7 @@ impl DotAllocator {
     /// # Panics
     ///
     /// If `lease_end` is below the current end.
-    pub fn extend_lease(&mut self, lease_end: u64) {
+    pub fn extend_reserved_epochs(&mut self, lease_end: u64) {
         assert!(self.lease_end <= lease_end, "a lease never shrinks");
         self.lease_end = lease_end;
     }
@@ -130,9 +130,13 @@ impl DotAllocator {
     pub fn actor_for_write(
         &mut self,
         vector: Option<&VersionVector>,
-    ) -> Result<(Actor, Option<NewActorRule>), LeaseExhausted> {
-        let rule =
-            actor_rules::for_write(self.uuid, self.boot_epoch, vector, &VersionVector::new());
+    ) -> Result<(Actor, Option<NewActorRule>), EpochLeaseExhausted> {
+        let rule = new_actor_rules::new_actor_reason_for_write(
+            self.uuid,
+            self.boot_epoch,
+            vector,
+            &VersionVector::new(),
+        );
         let dot = match vector.filter(|_| rule.is_none()) {
             Some(vector) => next_dot(vector, self.uuid),
             None => self.dot_of_new_actor()?,
@@ -140,7 +144,7 @@ impl DotAllocator {
         Ok((dot.actor, rule))
     }
 
-    fn dot_of_new_actor(&mut self) -> Result<Dot, LeaseExhausted> {
+    fn dot_of_new_actor(&mut self) -> Result<Dot, EpochLeaseExhausted> {
         let epoch = self.allocate_epoch()?;
         let actor = Actor {
             uuid: self.uuid,
@@ -181,7 +185,7 @@ pub struct VersionWrite {
 
 impl VersionWrite {
     /// True if `local` may have applied this write and since evicted its operation id.
-    pub(crate) fn may_be_forgotten(&self, local: &VersionSet) -> bool {
+    pub(crate) fn op_id_may_be_evicted(&self, local: &VersionSet) -> bool {
         let sent_ms = self.sent_ms;
         sent_ms.is_some_and(|sent_ms| local.may_have_evicted_op(self.op, sent_ms))
     }
@@ -213,25 +217,25 @@ pub enum ApplyOutcome {
 /// Applies a write to this node's state of the key. `local` is none if the key is absent or
 /// unreadable.
 #[must_use]
-pub fn coordinate(
+pub fn apply_client_write(
     local: Option<&VersionSet>,
     allocator: &mut DotAllocator,
     write: VersionWrite,
 ) -> ApplyOutcome {
     let vector = local.map(VersionSet::version_vector);
-    let rule = actor_rules::for_write(
+    let rule = new_actor_rules::new_actor_reason_for_write(
         allocator.uuid,
         allocator.boot_epoch,
         vector,
         &write.context.vector,
     );
-    coordinate_with_rule(rule, local, allocator, write)
+    apply_write_with_actor_rule(rule, local, allocator, write)
 }
 
-/// Applies a write to this node's state of the key, like [`coordinate`]. But here the caller decides
+/// Applies a write to this node's state of the key, like [`apply_client_write`]. But here the caller decides
 /// whether the node takes a new actor: it does if `rule` is `Some`.
 #[must_use]
-pub fn coordinate_with_rule(
+pub fn apply_write_with_actor_rule(
     rule: Option<NewActorRule>,
     local: Option<&VersionSet>,
     allocator: &mut DotAllocator,
@@ -248,12 +252,12 @@ pub fn coordinate_with_rule(
         // The client has already read a version with this operation id, so the id is reused, not retried.
         return ApplyOutcome::OpIdReused;
     }
-    if !write.is_idempotent() && local.is_some_and(|local| write.may_be_forgotten(local)) {
+    if !write.is_idempotent() && local.is_some_and(|local| write.op_id_may_be_evicted(local)) {
         return ApplyOutcome::TooOld;
     }
     let fresh = match rule.map(|_| allocator.dot_of_new_actor()).transpose() {
         Ok(fresh) => fresh,
-        Err(LeaseExhausted) => return ApplyOutcome::LeaseExhausted,
+        Err(EpochLeaseExhausted) => return ApplyOutcome::LeaseExhausted,
     };
     let mut version_set = local.cloned().unwrap_or_default();
     let timestamp = write.effective_timestamp(&version_set);
@@ -283,7 +287,7 @@ pub fn coordinate_with_rule(
 /// Returns the next dot of the node's current actor. The version vector must cover all dots that this
 /// actor has allocated.
 fn next_dot(vector: &VersionVector, uuid: NodeUuid) -> Dot {
-    let (epoch, n) = vector.newest_entry_of(uuid);
+    let (epoch, n) = vector.newest_entry_of_node(uuid);
     let actor = Actor { uuid, epoch };
     Dot { actor, n: n + 1 }
 }
@@ -304,13 +308,13 @@ pub struct MergeOutcome {
 
 /// Why a received state was not merged. The local state is unchanged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ReceiveError {
+pub enum RemoteMergeError {
     /// Two replicas hold different versions under one dot.
     #[error(transparent)]
-    EqualDotsDiffer(#[from] EqualDotsDiffer),
+    EqualDotsDiffer(#[from] DotCollision),
     /// The merge needs a new actor, but all reserved epochs are used. Retry after more are reserved.
     #[error(transparent)]
-    LeaseExhausted(#[from] LeaseExhausted),
+    LeaseExhausted(#[from] EpochLeaseExhausted),
 }
 
 /// Merges a received state (a replicated write, a repair, a hint, a transfer) into this node's
@@ -320,17 +324,21 @@ pub enum ReceiveError {
 ///
 /// If one dot names two different versions, or if a new epoch is required and the lease is
 /// exhausted.
-pub fn receive(
+pub fn merge_remote_state(
     local: Option<&VersionSet>,
     incoming: VersionSet,
     allocator: &mut DotAllocator,
-) -> Result<MergeOutcome, ReceiveError> {
+) -> Result<MergeOutcome, RemoteMergeError> {
     let vector = local.map(VersionSet::version_vector);
-    let rule = actor_rules::for_merge(allocator.uuid, vector, incoming.version_vector());
-    receive_with_rule(rule, local, incoming, allocator)
+    let rule = new_actor_rules::new_actor_reason_for_merge(
+        allocator.uuid,
+        vector,
+        incoming.version_vector(),
+    );
+    merge_with_actor_rule(rule, local, incoming, allocator)
 }
 
-/// Merges a received state into this node's state, like [`receive`], but the caller decides whether a
+/// Merges a received state into this node's state, like [`merge_remote_state`], but the caller decides whether a
 /// new actor epoch starts (`NewActorRule::ReceivedOwnDot`).
 ///
 /// # Errors
@@ -341,12 +349,12 @@ pub fn receive(
 ///
 /// If the merge has lowered the version vector, so that replaced versions could come back. No input
 /// causes that.
-pub fn receive_with_rule(
+pub fn merge_with_actor_rule(
     rule: Option<NewActorRule>,
     local: Option<&VersionSet>,
     incoming: VersionSet,
     allocator: &mut DotAllocator,
-) -> Result<MergeOutcome, ReceiveError> {
+) -> Result<MergeOutcome, RemoteMergeError> {
     // Merge the local state into the received one, which is usually newer and then needs no change.
     let mut version_set = incoming;
     let equals_incoming = match local {
@@ -356,7 +364,7 @@ pub fn receive_with_rule(
     // The vector can legitimately shrink for strong keys (on a higher ballot) and counters (on compaction).
     if let Some(local) = local
         && version_set.ballot().is_none()
-        && !version_set.rules().computes_vector()
+        && !version_set.rules().has_derived_version_vector()
     {
         assert!(
             version_set

@@ -17,32 +17,32 @@
 //! [`Mode`], [`ModeState`] and `WriteEffect`. The compiler then reports the missing `match` arms here, in
 //! `replica::coordinate`, and in `storage::format`.
 
-mod conflicts;
+pub mod backup_restore;
+mod conflict_list;
 pub mod counter;
 pub mod document;
 mod interface;
 pub(crate) mod lww;
-pub mod restore;
-pub(crate) mod set;
+pub(crate) mod or_set;
 pub(crate) mod siblings;
 pub mod strong;
 
 use quorate_wire::{BucketInfo, Mode};
 
 pub(crate) use self::interface::{
-    BucketRules, PreReadRule, Protocol, RecordCompaction, RetryHandling, TtlStart, WriteEffect,
-    bucket_error,
+    BucketRules, PreReadRule, RecordCompaction, ReplicationProtocol, RetryHandling, TtlStart,
+    WriteEffect, bucket_error,
 };
 use self::interface::{RecordRules, WriteRules};
 use super::{
     dot::{Actor, Dot},
-    timestamp::HlcTimestamp,
-    version_set::{EqualDotsDiffer, ModeState, VersionSet},
+    hlc_timestamp::HlcTimestamp,
+    version_set::{DotCollision, ModeState, VersionSet},
     version_vector::VersionVector,
 };
 
 /// Returns the rules of a bucket's mode.
-pub(crate) const fn of(bucket: &BucketInfo) -> &'static BucketRules {
+pub(crate) const fn bucket_rules(bucket: &BucketInfo) -> &'static BucketRules {
     match bucket.mode {
         Mode::Siblings => &siblings::BUCKET_RULES,
         Mode::Lww => &lww::BUCKET_RULES,
@@ -59,11 +59,11 @@ impl WriteEffect {
             Self::AddSibling | Self::UpdateSiblings | Self::AddSetMember | Self::DeleteCounter => {
                 WriteRules::PUT
             }
-            Self::Renew => siblings::renewal::RENEW_RULES,
+            Self::Renew => siblings::ttl_renewal::RENEW_RULES,
             Self::Overwrite => lww::OVERWRITE_RULES,
             Self::Increment(_) => counter::INCREMENT_RULES,
             Self::EditDocument(edit) => document::write_rules(edit),
-            Self::Restore(_) => restore::RESTORE_RULES,
+            Self::Restore(_) => backup_restore::RESTORE_RULES,
         }
     }
 }
@@ -81,7 +81,7 @@ impl VersionSet {
     }
 
     /// Returns the state to dispatch on: `self`, unless it has the default mode, as every empty state does.
-    pub(super) fn whichever_has_mode<'a>(&'a self, other: &'a Self) -> &'a Self {
+    pub(super) fn state_for_mode_dispatch<'a>(&'a self, other: &'a Self) -> &'a Self {
         if self.mode == ModeState::default() {
             other
         } else {
@@ -118,8 +118,8 @@ impl VersionSet {
     /// # Errors
     ///
     /// If one dot names two different versions. Then nothing has changed.
-    pub fn merge(&mut self, other: &Self) -> Result<bool, EqualDotsDiffer> {
-        match self.whichever_has_mode(other).mode {
+    pub fn merge(&mut self, other: &Self) -> Result<bool, DotCollision> {
+        match self.state_for_mode_dispatch(other).mode {
             ModeState::Siblings => self.merge_siblings(other),
             ModeState::Lww { .. } => self.merge_lww(other),
             ModeState::Counter(_) => Ok(self.merge_counter(other)),
@@ -132,7 +132,7 @@ impl VersionSet {
     /// `local` does not include `base`; the delta must then be dropped. A full state has an empty `base`, and
     /// is left unchanged.
     #[must_use]
-    pub fn complete_delta(&mut self, base: &VersionVector, local: Option<&Self>) -> bool {
+    pub fn fill_delta_from_local(&mut self, base: &VersionVector, local: Option<&Self>) -> bool {
         if base.is_empty() {
             return true;
         }
@@ -140,9 +140,9 @@ impl VersionSet {
             return false;
         };
         match &mut self.mode {
-            ModeState::Siblings | ModeState::Lww { .. } => self.complete_values(base, local),
+            ModeState::Siblings | ModeState::Lww { .. } => self.fill_omitted_values(base, local),
             ModeState::Counter(_) => false,
-            ModeState::Document(_) => self.complete_document(base, local),
+            ModeState::Document(_) => self.fill_omitted_fields(base, local),
             ModeState::Strong { state, .. } => state.rebuild_from_delta(base, local),
         }
     }
@@ -165,7 +165,7 @@ impl VersionSet {
             | ModeState::Lww { .. }
             | ModeState::Strong { .. }
             | ModeState::Document(_) => {}
-            ModeState::Counter(_) => self.open_shard(dot.actor),
+            ModeState::Counter(_) => self.create_empty_shard(dot.actor),
         }
         self.vector.insert(dot);
     }
@@ -175,8 +175,11 @@ impl VersionSet {
     /// this same state, and no older state can reach the owners any more.
     #[must_use]
     pub fn prunable_actors(&self) -> Vec<Actor> {
-        let is_live = |actor: &Actor| self.rules().has_dot(self, &|dot| dot.actor == *actor);
-        match self.rules().compaction() {
+        let is_live = |actor: &Actor| {
+            self.rules()
+                .any_live_dot_matches(self, &|dot| dot.actor == *actor)
+        };
+        match self.rules().compaction_kind() {
             RecordCompaction::PruneVector => self
                 .vector
                 .retired_actors()

@@ -1,17 +1,17 @@
 //! Tests of versions: examples, laws, comparisons with models, and client contexts.
 
+mod actor_epoch_reservation;
 mod codec;
 mod contexts;
 mod deltas;
 mod digest;
-mod epoch_leases;
 mod examples;
 mod expiry;
+pub(crate) mod fixtures;
 mod lww;
 mod merge_properties;
 mod reference_model;
-pub(crate) mod sample;
-mod sets_and_renewals;
+mod set_and_ttl_retries;
 mod supported_updates;
 mod tombstone_pruning;
 mod write_checks;

@@ -6,14 +6,14 @@
 //!
 //! Operation ids are a second causal context. The same request may have been coordinated twice,
 //! under two dots; a write that replaces one of these versions also replaces the other. An id
-//! belongs either to a live version or to `recent_ops`, never to both.
+//! belongs either to a live version or to `recent_op_ids`, never to both.
 //!
 //! Each mode of a bucket is a variant of [`ModeState`], and has its rules in [`super::mode`].
 //!
 //! Dots are allocated by [`super::coordinate`].
 
 mod delta;
-mod recent_ops;
+mod recent_op_ids;
 
 use std::{borrow::Cow, sync::Arc};
 
@@ -21,16 +21,18 @@ use bytes::Bytes;
 use quorate_wire::{Conflicts, ContentType};
 use smallvec::SmallVec;
 
-pub use self::recent_ops::{RECENT_BURST_MS, RECENT_MAX, RECENT_MIN, RECENT_WINDOW_MS, RecentOp};
+pub use self::recent_op_ids::{
+    EXTRA_IDS_RETENTION_MS, RECENT_MAX, RECENT_MIN, RECENT_WINDOW_MS, RecentOp,
+};
 
-pub(crate) use self::recent_ops::RecentOps;
+pub(crate) use self::recent_op_ids::RecentOps;
 use super::{
-    context::Context,
+    causal_context::Context,
     dot::{Dot, OpId, short_hash},
+    hlc_timestamp::HlcTimestamp,
+    last_op_per_writer::{TimestampedOp, WRITER_RETENTION_MS},
     mode::{counter::state::Counter, document::state::Document, strong::state::StrongState},
-    timestamp::HlcTimestamp,
     version_vector::VersionVector,
-    writer_table::{DatedOp, WRITER_RETENTION_MS},
 };
 
 /// One version of a key.
@@ -84,7 +86,7 @@ pub(super) type SupersededOps = SmallVec<[RecentOp; 2]>;
 /// silently corrupted. The merge fails, because keeping either version could lose a value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("two different versions have the same dot {dot}")]
-pub struct EqualDotsDiffer {
+pub struct DotCollision {
     /// The dot that names two versions.
     pub dot: Dot,
 }
@@ -135,7 +137,7 @@ pub struct Delta {
     /// The version vector of the state before the write.
     pub base: VersionVector,
     /// The state after the write, with empty values where `base` covers the version, and with only the
-    /// new operation ids. It must be [completed](VersionSet::complete_delta) before it is merged.
+    /// new operation ids. It must be [completed](VersionSet::fill_delta_from_local) before it is merged.
     pub partial: VersionSet,
 }
 
@@ -151,16 +153,16 @@ impl VersionSet {
         mode: ModeState,
         siblings: Vec<(Dot, Sibling)>,
         vector: VersionVector,
-        recent: RecentOps,
+        recent_ops: RecentOps,
     ) -> Option<Self> {
         let sorted = siblings.is_sorted_by(|(a, _), (b, _)| a < b);
         let covered = siblings.iter().all(|(dot, live)| {
-            dot.n > 0 && vector.covers(*dot) && !recent.contains(live.op.hash())
+            dot.n > 0 && vector.covers(*dot) && !recent_ops.contains(live.op.hash())
         });
         let version_set = Self {
             siblings,
             vector,
-            recent_ops: recent,
+            recent_ops,
             mode,
         };
         (sorted && covered)
@@ -245,7 +247,7 @@ impl VersionSet {
     pub fn may_have_evicted_op(&self, op: OpId, sent_ms: u64) -> bool {
         let op = op.hash();
         self.rules()
-            .may_have_evicted_op(self, DatedOp { at_ms: sent_ms, op })
+            .may_have_evicted_op(self, TimestampedOp { at_ms: sent_ms, op })
     }
 
     /// Looks up an operation that was applied to this key. Returns 32 bits of its request hash, or zero
@@ -265,7 +267,7 @@ impl VersionSet {
     ///
     /// A live version that this state has never seen is not covered: its dot (a, n) is above the version
     /// vector's entry for a. This holds because an actor allocates its dots in order, each from a state that
-    /// contains the earlier ones, and [`super::actor_rules`] retire the actor when that is in doubt.
+    /// contains the earlier ones, and [`super::new_actor_rules`] retire the actor when that is in doubt.
     ///
     /// A context must therefore come from the same version set as the list, and the list must be complete.
     /// The version vector of a later state would cover versions that the client never read, and so would a
@@ -317,7 +319,7 @@ impl VersionSet {
     #[must_use]
     pub fn without_values(&self) -> Self {
         let mut stripped = self.clone();
-        if self.rules().computes_version() {
+        if self.rules().has_derived_sibling() {
             return stripped;
         }
         for (_, sibling) in &mut stripped.siblings {
@@ -334,9 +336,9 @@ impl VersionSet {
     /// # Errors
     ///
     /// If one dot names two different versions.
-    pub fn merged_with_digest(&self, digest: &Self) -> Result<Option<Self>, EqualDotsDiffer> {
+    pub fn merged_with_digest(&self, digest: &Self) -> Result<Option<Self>, DotCollision> {
         let mut other = digest.clone();
-        if other.rules().computes_version() {
+        if other.rules().has_derived_sibling() {
             other.merge(self)?;
             return Ok(Some(other));
         }
@@ -368,7 +370,9 @@ impl VersionSet {
     /// True if merging the other state would add nothing to this one, apart from operation ids.
     #[must_use]
     pub fn includes(&self, other: &Self) -> bool {
-        self.whichever_has_mode(other).rules().includes(self, other)
+        self.state_for_mode_dispatch(other)
+            .rules()
+            .includes(self, other)
     }
 
     /// True if this state [includes](Self::includes) `other`, and has replaced none of its versions.
@@ -378,8 +382,8 @@ impl VersionSet {
 
     /// True if a replica that reports the version vector `merged` after merging this state has kept all
     /// of it.
-    pub(crate) fn is_confirmed_by(&self, merged: &VersionVector) -> bool {
-        self.rules().is_confirmed_by(self, merged)
+    pub(crate) fn is_covered_by_ack_vector(&self, merged: &VersionVector) -> bool {
+        self.rules().is_covered_by_ack_vector(self, merged)
     }
 
     /// Returns the state to show a client at `now_ms`, with the expired parts of a counter or document
@@ -387,27 +391,28 @@ impl VersionSet {
     #[must_use]
     pub fn visible_at(&self, now_ms: u64) -> Cow<'_, Self> {
         let mut state = Cow::Borrowed(self);
-        if self.rules().computes_version() && self.expires_at_ms().is_some_and(|at| at <= now_ms) {
+        if self.rules().has_derived_sibling() && self.expires_at_ms().is_some_and(|at| at <= now_ms)
+        {
             state.to_mut().expire(now_ms);
         }
         state
     }
 
     /// The index of the version with this dot.
-    pub(super) fn position(&self, dot: Dot) -> Option<usize> {
+    pub(super) fn index_of_dot(&self, dot: Dot) -> Option<usize> {
         let found = self.siblings.binary_search_by_key(&dot, |(own, _)| *own);
         found.ok()
     }
 
     /// Merges version vectors and operation ids, after `merge_versions` has decided which versions stay.
     /// A merge ends with [`merge_dedup_horizon`](Self::merge_dedup_horizon).
-    pub(super) fn merge_causal(
+    pub(super) fn merge_vectors_and_op_ids(
         &mut self,
         other: &Self,
         merge_versions: impl FnOnce(&mut Self, &Self, &mut SupersededOps) -> bool,
-    ) -> Result<bool, EqualDotsDiffer> {
+    ) -> Result<bool, DotCollision> {
         if let Some(dot) = self.find_conflicting_dot(other) {
-            return Err(EqualDotsDiffer { dot });
+            return Err(DotCollision { dot });
         }
         // Merge versions before version vectors and ids: whether a version stays depends on each side's
         // unmerged version vector and operation ids.
@@ -448,7 +453,7 @@ impl VersionSet {
     #[must_use]
     pub fn with_pruned_vector(&self) -> Self {
         Self {
-            vector: self.vector.without(&self.prunable_actors()),
+            vector: self.vector.without_actors(&self.prunable_actors()),
             ..self.clone()
         }
     }
@@ -513,7 +518,7 @@ impl VersionSet {
     /// `issued_ms` is the time of the write.
     pub(super) fn discard_seen_versions(&mut self, context: &Context, issued_ms: u64, now_ms: u64) {
         self.recent_ops.evict_expired(now_ms);
-        let at_ms = self.recent_ops.replacement_time_ms(issued_ms, now_ms);
+        let at_ms = self.recent_ops.superseded_at_ms(issued_ms, now_ms);
         let seen = |(dot, sibling): &mut (Dot, Sibling)| {
             context.vector.covers(*dot) || context.seen_ops.contains(&sibling.op)
         };

@@ -60,7 +60,7 @@ impl VersionVector {
     /// The actor's counter; zero if it has no entry.
     #[must_use]
     pub fn get(&self, actor: Actor) -> u64 {
-        match self.position(actor) {
+        match self.search_actor(actor) {
             Ok(index) => self.entries[index].1,
             Err(_) => 0,
         }
@@ -75,7 +75,7 @@ impl VersionVector {
     /// Returns the epoch and counter of the newest actor of node `uuid` in this version vector; (0, 0) if
     /// it has none. An actor is a node UUID plus an epoch.
     #[must_use]
-    pub fn newest_entry_of(&self, uuid: NodeUuid) -> (u64, u64) {
+    pub fn newest_entry_of_node(&self, uuid: NodeUuid) -> (u64, u64) {
         let end = self
             .entries
             .partition_point(|(actor, _)| actor.uuid <= uuid);
@@ -87,8 +87,8 @@ impl VersionVector {
 
     /// True if a mode has computed this version vector from its own state. That state can change without
     /// the version vector, so a greater version vector does not prove a newer state.
-    pub(crate) fn has_synthetic_actor(&self) -> bool {
-        self.iter().any(|(actor, _)| actor.is_synthetic())
+    pub(crate) fn has_placeholder_actor(&self) -> bool {
+        self.iter().any(|(actor, _)| actor.is_placeholder())
     }
 
     /// True if this version vector covers everything the other one covers.
@@ -136,7 +136,7 @@ impl VersionVector {
     /// Raises the actor's counter, so that the version vector covers `dot` and all earlier dots of that
     /// actor.
     pub(crate) fn insert(&mut self, dot: Dot) {
-        match self.position(dot.actor) {
+        match self.search_actor(dot.actor) {
             Ok(index) => {
                 let n = &mut self.entries[index].1;
                 *n = dot.n.max(*n);
@@ -153,7 +153,7 @@ impl VersionVector {
     }
 
     /// Returns a copy of the version vector without the entries of `actors`, which must be sorted.
-    pub(crate) fn without(&self, actors: &[Actor]) -> Self {
+    pub(crate) fn without_actors(&self, actors: &[Actor]) -> Self {
         let kept = |(actor, _): &&(Actor, u64)| actors.binary_search(actor).is_err();
         Self {
             entries: self.entries.iter().filter(kept).copied().collect(),
@@ -161,7 +161,7 @@ impl VersionVector {
     }
 
     /// Binary search for the actor's entry: `Ok` with its index, or `Err` with the place to insert it.
-    pub(crate) fn position(&self, actor: Actor) -> Result<usize, usize> {
+    pub(crate) fn search_actor(&self, actor: Actor) -> Result<usize, usize> {
         self.entries.binary_search_by(|(own, _)| own.cmp(&actor))
     }
 }

@@ -5,7 +5,7 @@
 use quorate_wire::Limit;
 
 use super::{
-    dot_allocation::{ReceiveError, VersionWrite},
+    dot_allocation::{RemoteMergeError, VersionWrite},
     version_set::VersionSet,
 };
 
@@ -33,16 +33,16 @@ pub(crate) enum Precondition {
 
 impl WriteChecks {
     /// Checks the disk and the precondition. `local` is none if the key is absent.
-    pub(crate) fn check(
+    pub(crate) fn check_disk_and_precondition(
         &self,
         local: Option<&VersionSet>,
         write: &VersionWrite,
     ) -> Result<(), Rejection> {
-        self.check_with_growth(local, write, |_| Ok(()))
+        self.check_with_growth_limit(local, write, |_| Ok(()))
     }
 
-    /// Like [`check`](Self::check), for a mode that also limits how a key grows.
-    pub(super) fn check_with_growth(
+    /// Like [`check_disk_and_precondition`](Self::check_disk_and_precondition), for a mode that also limits how a key grows.
+    pub(super) fn check_with_growth_limit(
         &self,
         local: Option<&VersionSet>,
         write: &VersionWrite,
@@ -74,7 +74,7 @@ impl WriteChecks {
         };
         if holds {
             Ok(())
-        } else if write.may_be_forgotten(local) {
+        } else if write.op_id_may_be_evicted(local) {
             // The condition may have failed only because an earlier attempt of this write succeeded.
             Err(Rejection::TooOld)
         } else {
@@ -128,18 +128,18 @@ pub(crate) enum Rejection {
     Limit(Limit),
 }
 
-impl From<ReceiveError> for Rejection {
-    fn from(error: ReceiveError) -> Self {
+impl From<RemoteMergeError> for Rejection {
+    fn from(error: RemoteMergeError) -> Self {
         match error {
-            ReceiveError::EqualDotsDiffer(_) => Self::EqualDotsDiffer,
-            ReceiveError::LeaseExhausted(_) => Self::Limit(Limit::EpochLease),
+            RemoteMergeError::EqualDotsDiffer(_) => Self::EqualDotsDiffer,
+            RemoteMergeError::LeaseExhausted(_) => Self::Limit(Limit::EpochLease),
         }
     }
 }
 
 impl Rejection {
     /// The name of the rejection in messages between nodes.
-    pub(crate) fn name(&self) -> String {
+    pub(crate) fn wire_name(&self) -> String {
         if let Self::Limit(limit) = self {
             return limit.to_string();
         }

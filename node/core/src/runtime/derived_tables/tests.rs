@@ -8,7 +8,7 @@ use super::*;
 use crate::{
     model::key::{prefix_upper_bound, successor},
     node::fixture::Fixture,
-    storage::{BucketId, gap::Gap, identity::incarnation_table::DirectoryVerdict},
+    storage::{BucketId, data_dir_identity::member_incarnations::DataDirVerdict, lost_range::Gap},
 };
 
 const ROW_PREFIX: &[u8] = b"names/";
@@ -48,7 +48,7 @@ fn delete(key: &[u8]) -> Write {
 impl DerivedTable for ToyTable {
     fn stage_rows(&mut self, _cx: &Cx<'_>, write: RecordWrite<'_>, batch: &mut Vec<Write>) {
         let row = put_row(&write.key.store_key());
-        batch.push(if write.new.bytes().is_some() {
+        batch.push(if write.new.encoded_bytes().is_some() {
             row
         } else {
             delete(row.key())
@@ -70,13 +70,13 @@ impl DerivedTable for ToyTable {
     fn maintain(
         &mut self,
         cx: &mut Cx<'_>,
-        trigger: Trigger<'_>,
+        trigger: MaintenanceTrigger<'_>,
         _busy: Duration,
     ) -> MaintenanceStep {
         let scan_one =
             |table, from, end| MaintenanceStep::Scan(table, ScanBounds::new(from, end, 1, 1_000));
         match trigger {
-            Trigger::Due | Trigger::Written => match &self.rebuild {
+            MaintenanceTrigger::Due | MaintenanceTrigger::Written => match &self.rebuild {
                 _ if !cx.cluster.gaps.is_empty() => MaintenanceStep::Wait(BACKOFF),
                 Rebuild::Clearing => scan_one(
                     Table::Meta,
@@ -86,7 +86,7 @@ impl DerivedTable for ToyTable {
                 Rebuild::Filling { from } => scan_one(Table::Objects, from.clone(), Bytes::new()),
                 Rebuild::Done => MaintenanceStep::Idle,
             },
-            Trigger::Scanned { page: Ok(page), .. } => {
+            MaintenanceTrigger::Scanned { page: Ok(page), .. } => {
                 let (rebuild, batch) = match (&self.rebuild, page.first()) {
                     (Rebuild::Clearing, Some((row, _))) => (Rebuild::Clearing, vec![delete(row)]),
                     (Rebuild::Clearing, None) => (Rebuild::Filling { from: Bytes::new() }, vec![]),
@@ -98,13 +98,13 @@ impl DerivedTable for ToyTable {
                     ),
                     (_, None) => (
                         Rebuild::Done,
-                        vec![Write::meta(COMPLETE_MARKER, Bytes::new())],
+                        vec![Write::put_meta(COMPLETE_MARKER, Bytes::new())],
                     ),
                 };
                 self.rebuild = rebuild;
                 MaintenanceStep::Write(batch)
             }
-            Trigger::Scanned { page: Err(_), .. } | Trigger::Rejected => {
+            MaintenanceTrigger::Scanned { page: Err(_), .. } | MaintenanceTrigger::Rejected => {
                 self.rebuild = Rebuild::Clearing;
                 MaintenanceStep::Wait(BACKOFF)
             }
@@ -134,12 +134,12 @@ fn put(fixture: &mut Fixture, key: &str) {
 
 /// If the table is marked complete on disk, checks it against the records and returns its row count.
 fn checked_row_count(fixture: &Fixture) -> Option<usize> {
-    let meta = fixture.table(Table::Meta);
+    let meta = fixture.table_contents(Table::Meta);
     meta.iter().find(|(key, _)| key == COMPLETE_MARKER)?;
     let rows = meta
         .iter()
         .filter_map(|(key, _)| key.strip_prefix(ROW_PREFIX));
-    let records = fixture.table(Table::Objects);
+    let records = fixture.table_contents(Table::Objects);
     assert!(rows.eq(records.iter().map(|(key, _)| key)));
     Some(records.len())
 }
@@ -159,14 +159,14 @@ fn derived_table_tracks_records_despite_disk_full_errors() {
     fixture.is_disk_full = false;
     fixture.advance_ms(1_500);
     assert_eq!(checked_row_count(&fixture), Some(2));
-    fixture.hold_disk();
+    fixture.hold_disk_completions();
     for (key, is_full, expected) in [("c", true, 2), ("c", false, 3), ("d", true, 3)] {
         fixture.is_disk_full = is_full;
         put(&mut fixture, key);
         assert_eq!(checked_row_count(&fixture), Some(expected));
     }
     assert_eq!(outcomes.try_iter().count(), 0);
-    fixture.release_disk();
+    fixture.release_disk_completions();
     assert_eq!(
         outcomes.try_iter().collect::<Vec<_>>(),
         [false, true, false]
@@ -180,23 +180,23 @@ fn derived_table_is_invalidated_and_rebuilt_when_gap_closes() {
     assert_eq!(checked_row_count(&fixture), Some(2));
     let gap = DERIVED_GAP;
     let lost = put_row(&fixture.record_key("a").store_key());
-    fixture.write(vec![delete(lost.key()), gap.put_marker()]);
-    fixture.node.handle_gaps(vec![gap]);
+    fixture.write_to_disk(vec![delete(lost.key()), gap.put_marker()]);
+    fixture.node.handle_lost_ranges(vec![gap]);
     // The gap stays open until the scans that began before its refill have ended.
-    fixture.hold_disk();
+    fixture.hold_disk_completions();
     fixture.advance_ms(1);
-    fixture.release_disk();
-    fixture.hold_disk();
+    fixture.release_disk_completions();
+    fixture.hold_disk_completions();
     // The batch that closes the gap is on disk, but its completion is withheld, as if the node had crashed.
     fixture.advance_ms(3_000);
     assert!(
         fixture
-            .table(Table::Meta)
+            .table_contents(Table::Meta)
             .iter()
-            .all(|(key, _)| Gap::parse(key).is_none())
+            .all(|(key, _)| Gap::parse_marker_key(key).is_none())
     );
     assert_eq!(checked_row_count(&fixture), None);
-    fixture.release_disk();
+    fixture.release_disk_completions();
     fixture.advance_ms(3_000);
     assert_eq!(checked_row_count(&fixture), Some(2));
 }
@@ -206,11 +206,11 @@ fn derived_table_is_invalidated_and_rebuilt_after_quarantine() {
     let (mut fixture, _outcomes) = node_with_table(3);
     fixture.advance_ms(2_000);
     assert_eq!(checked_row_count(&fixture), Some(2));
-    fixture.directory_verdict = Some(DirectoryVerdict::Rejected);
+    fixture.directory_verdict = Some(DataDirVerdict::Rejected);
     put(&mut fixture, "c");
-    fixture.hold_disk();
+    fixture.hold_disk_completions();
     fixture.advance_ms(2_500);
-    fixture.release_disk();
+    fixture.release_disk_completions();
     assert_eq!(fixture.quarantined_count(), 3);
     assert_eq!(checked_row_count(&fixture), None);
     fixture.advance_ms(1);
@@ -220,12 +220,12 @@ fn derived_table_is_invalidated_and_rebuilt_after_quarantine() {
 #[test]
 fn derived_table_ignores_scan_from_before_data_loss() {
     let (mut fixture, _outcomes) = node_with_table(1);
-    fixture.hold_disk();
+    fixture.hold_disk_completions();
     // The table's scan finds no rows to clear. Then a row is added whose record is lost.
     fixture.advance_ms(1);
-    fixture.write(vec![put_row(b"lost")]);
-    fixture.node.handle_gaps(vec![DERIVED_GAP]);
-    fixture.release_disk();
+    fixture.write_to_disk(vec![put_row(b"lost")]);
+    fixture.node.handle_lost_ranges(vec![DERIVED_GAP]);
+    fixture.release_disk_completions();
     fixture.advance_ms(5_000);
     assert_eq!(checked_row_count(&fixture), Some(2));
 }

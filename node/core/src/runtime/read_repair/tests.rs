@@ -11,22 +11,22 @@ use quorate_wire::Limit;
 
 use super::RepairRecord;
 use crate::{
-    effect::notice::{Notice, RepairOutcome},
+    effect::internal_message::{OperationNotice, RepairOutcome},
     message::{Message, RpcId, WriteAck},
     model::{
         gc_epoch::GcEpoch,
         versions::{
             VersionSet,
-            tests::sample::{dot_allocator, put},
+            tests::fixtures::{dot_allocator, put},
         },
     },
-    node::fixture::{node, record_key, sent_messages, shared, stable_config},
+    node::fixture::{node_id, record_key, sent_messages, shared_state, stable_config},
     replica::OpHandle,
     runtime::context::SharedState,
     storage::{
         RecordKey,
         format::{self, Record},
-        gc_epochs::slot_of,
+        gc_epochs::slot_of_token,
     },
 };
 
@@ -44,7 +44,7 @@ fn version(by: u8) -> VersionSet {
 /// Starts a read repair that sends `version_set` to node `n2`, for the waiting read `waiter`.
 fn repair(shared: &mut SharedState, version_set: &VersionSet, waiter: u64) -> RecordKey {
     let record_key = record_key(&shared.cluster, "cart");
-    let record = Record::of(version_set.clone());
+    let record = Record::from_version_set(version_set.clone());
     let bytes = format::encode(&record_key, &record);
     let record = RepairRecord {
         record_key: &record_key,
@@ -53,12 +53,12 @@ fn repair(shared: &mut SharedState, version_set: &VersionSet, waiter: u64) -> Re
         gc_epoch: GcEpoch::ZERO,
     };
     let waiter = Some(OpHandle(waiter));
-    let rpc_timeout = shared.cx().rpc_timeout(node(2));
+    let rpc_timeout = shared.cx().rpc_timeout(node_id(2));
     let cluster = &shared.cluster;
     let out = &mut shared.out;
     shared
         .repairs
-        .start(cluster, out, node(2), record, waiter, rpc_timeout);
+        .start(cluster, out, node_id(2), record, waiter, rpc_timeout);
     record_key
 }
 
@@ -69,7 +69,7 @@ fn sent_repairs(shared: &mut SharedState) -> Vec<(RpcId, usize)> {
         Message::Replicate {
             id, key, record, ..
         } => {
-            assert_eq!(to, node(2));
+            assert_eq!(to, node_id(2));
             let record = format::decode(&key, &record).expect("it is intact");
             Some((id, record.version_set.siblings().len()))
         }
@@ -82,7 +82,7 @@ fn sent_repairs(shared: &mut SharedState) -> Vec<(RpcId, usize)> {
 fn notified_readers(shared: &mut SharedState) -> Vec<(u64, bool)> {
     let notices = std::iter::from_fn(|| shared.out.poll_notice());
     let notified = notices.map(|(op, notice)| match notice {
-        Notice::Repaired(RepairOutcome { rejection, .. }) => (op.0, rejection.is_none()),
+        OperationNotice::Repaired(RepairOutcome { rejection, .. }) => (op.0, rejection.is_none()),
         other => panic!("no repair: {other:?}"),
     });
     notified.collect()
@@ -91,17 +91,17 @@ fn notified_readers(shared: &mut SharedState) -> Vec<(u64, bool)> {
 /// Delivers `n2`'s verdict on a repair. False if `id` belongs to no repair in progress.
 fn respond(shared: &mut SharedState, id: RpcId, verdict: &WriteAck) -> bool {
     let SharedState { repairs, out, .. } = shared;
-    repairs.on_verdict(out, node(2), id, verdict)
+    repairs.on_repair_ack(out, node_id(2), id, verdict)
 }
 
 fn advance_timeouts(shared: &mut SharedState, timeouts: u32) {
-    let rpc_timeout = shared.cx().rpc_timeout(node(2));
+    let rpc_timeout = shared.cx().rpc_timeout(node_id(2));
     shared.cluster.now.mono = shared.cluster.now.mono + rpc_timeout * timeouts;
 }
 
 #[test]
 fn identical_read_repairs_share_one_message() {
-    let mut shared = shared(3);
+    let mut shared = shared_state(3);
     for reader in 1..=3 {
         repair(&mut shared, &version(8), reader);
     }
@@ -116,7 +116,7 @@ fn identical_read_repairs_share_one_message() {
 
 #[test]
 fn superseding_read_repair_includes_earlier_versions() {
-    let mut shared = shared(3);
+    let mut shared = shared_state(3);
     repair(&mut shared, &version(8), 1);
     repair(&mut shared, &version(9), 2);
     let sent = sent_repairs(&mut shared);
@@ -133,7 +133,7 @@ fn superseding_read_repair_includes_earlier_versions() {
 
 #[test]
 fn restarted_read_is_not_notified_of_earlier_repair() {
-    let mut shared = shared(3);
+    let mut shared = shared_state(3);
     repair(&mut shared, &version(8), 1);
     let key = repair(&mut shared, &version(8), 2);
     let sent = sent_repairs(&mut shared);
@@ -144,7 +144,7 @@ fn restarted_read_is_not_notified_of_earlier_repair() {
 
 #[test]
 fn lost_read_repair_is_resent_for_next_reader() {
-    let mut shared = shared(3);
+    let mut shared = shared_state(3);
     repair(&mut shared, &version(8), 1);
     let first = sent_repairs(&mut shared);
     advance_timeouts(&mut shared, 1);
@@ -154,20 +154,20 @@ fn lost_read_repair_is_resent_for_next_reader() {
 
 #[test]
 fn read_repair_without_response_expires() {
-    let mut shared = shared(3);
+    let mut shared = shared_state(3);
     repair(&mut shared, &version(8), 1);
     for (timeouts, expected) in [(7, &[][..]), (1, &[(1, false)])] {
         advance_timeouts(&mut shared, timeouts);
         let now = shared.cluster.now.mono;
         let SharedState { repairs, out, .. } = &mut shared;
-        repairs.expire(out, now);
+        repairs.fail_timed_out_repairs(out, now);
         assert_eq!(notified_readers(&mut shared), expected);
     }
 }
 
 #[test]
 fn rejected_read_repair_reports_failure() {
-    let mut shared = shared(3);
+    let mut shared = shared_state(3);
     repair(&mut shared, &version(8), 1);
     let sent = sent_repairs(&mut shared);
     let rejected = WriteAck::Overloaded(Limit::DiskFull);
@@ -177,17 +177,17 @@ fn rejected_read_repair_reports_failure() {
 
 #[test]
 fn read_repair_is_not_resent_to_former_owner() {
-    let mut shared = shared(3);
+    let mut shared = shared_state(3);
     repair(&mut shared, &version(8), 1);
     let sent = sent_repairs(&mut shared);
     let without = stable_config(&shared.cluster.config, &[1, 3]);
     shared.cluster.adopt_config(&Arc::new(without));
     advance_timeouts(&mut shared, 1);
-    let rpc_timeout = shared.cx().rpc_timeout(node(2));
+    let rpc_timeout = shared.cx().rpc_timeout(node_id(2));
     let known = shared.repairs.resend(
         &shared.cluster,
         &mut shared.out,
-        node(2),
+        node_id(2),
         sent[0].0,
         rpc_timeout,
     );
@@ -202,10 +202,12 @@ fn read_repair_is_not_resent_to_former_owner() {
 
 #[test]
 fn read_repair_stops_after_tombstone_gc() {
-    let mut shared = shared(3);
+    let mut shared = shared_state(3);
     let record_key = repair(&mut shared, &version(8), 1);
     let old = sent_repairs(&mut shared);
-    shared.repairs.cancel_in_slot(slot_of(record_key.token));
+    shared
+        .repairs
+        .cancel_in_gc_slot(slot_of_token(record_key.token));
     repair(&mut shared, &version(8), 2);
     let new = sent_repairs(&mut shared);
     assert_ne!(new[0].0, old[0].0, "its reader has read it again");
@@ -214,7 +216,7 @@ fn read_repair_stops_after_tombstone_gc() {
 
 #[test]
 fn read_repair_fails_beyond_concurrency_limit() {
-    let mut shared = shared(3);
+    let mut shared = shared_state(3);
     shared.cluster.limits.repairs_max = 0;
     repair(&mut shared, &version(8), 1);
     assert_eq!(sent_repairs(&mut shared), []);
@@ -223,7 +225,7 @@ fn read_repair_fails_beyond_concurrency_limit() {
 
 #[test]
 fn unmergeable_read_repairs_notify_every_reader() {
-    let mut shared = shared(3);
+    let mut shared = shared_state(3);
     let one = put(None, &mut dot_allocator(8), 8, &[], Some("one"));
     let mut dot_allocator = dot_allocator(8);
     let other = put(None, &mut dot_allocator, 8, &[], Some("other"));
@@ -234,7 +236,7 @@ fn unmergeable_read_repairs_notify_every_reader() {
     for (from, message) in sent_messages(&mut shared.out) {
         if let Message::Replicate { id, .. } = message {
             let SharedState { repairs, out, .. } = &mut shared;
-            repairs.on_verdict(out, from, id, &WriteAck::Durable);
+            repairs.on_repair_ack(out, from, id, &WriteAck::Durable);
         }
     }
     assert_eq!(std::iter::from_fn(|| shared.out.poll_notice()).count(), 2);

@@ -6,7 +6,7 @@ use crate::{
         Message,
         maintenance::{DiscardQuarantined, MaintenanceMessage},
     },
-    node::fixture::{node, sent_messages, shared},
+    node::fixture::{node_id, sent_messages, shared_state},
     runtime::context::SharedState,
 };
 
@@ -16,11 +16,11 @@ const PAUSE: Duration = Duration::from_millis(10);
 
 /// Returns a round in which nodes 2 and 3 are pending.
 fn pending_round() -> (SharedState, Gather<DiscardQuarantined>) {
-    let mut shared = shared(4);
+    let mut shared = shared_state(4);
     let mut gather = Gather::new(OPERATION);
-    gather.call_all(&mut shared.cx(), [node(2), node(3)], &CALL);
+    gather.call_all(&mut shared.cx(), [node_id(2), node_id(3)], &CALL);
     gather.set_timer(&shared.cx(), ResendTimer::new(PAUSE));
-    assert_eq!(recipients(&mut shared), [node(2), node(3)]);
+    assert_eq!(recipients(&mut shared), [node_id(2), node_id(3)]);
     (shared, gather)
 }
 
@@ -34,7 +34,7 @@ fn recipients(shared: &mut SharedState) -> Vec<NodeId> {
 fn reply(from: usize, id: RpcId, count: u64) -> Reply {
     let body = MaintenanceMessage::Discarded { count };
     Reply {
-        from: node(from),
+        from: node_id(from),
         id,
         body: ReplyBody::Message(Message::Maintenance { id, body }),
     }
@@ -46,8 +46,11 @@ fn gather_ignores_duplicate_and_unrequested_replies() {
     for (from, count) in [(2, 7), (2, 8), (4, 9)] {
         gather.record_reply(&mut shared.cx(), reply(from, gather.id, count));
     }
-    assert!(gather.pending().eq([node(3)]));
-    assert_eq!(gather.take_responses(), LiteMap::from_iter([(node(2), 7)]));
+    assert!(gather.pending().eq([node_id(3)]));
+    assert_eq!(
+        gather.take_responses(),
+        LiteMap::from_iter([(node_id(2), 7)])
+    );
 }
 
 #[test]
@@ -55,7 +58,7 @@ fn gather_ignores_reply_of_wrong_type() {
     let (mut shared, gather) = pending_round();
     let mut other = reply(2, gather.id, 0);
     other.body = ReplyBody::Message(Message::Status { id: gather.id });
-    assert_eq!(gather.accept(&mut shared.cx(), other), None);
+    assert_eq!(gather.accept_reply(&mut shared.cx(), other), None);
 }
 
 #[test]
@@ -63,16 +66,16 @@ fn gather_ignores_replies_from_earlier_rounds() {
     let (mut shared, mut gather) = pending_round();
     let cx = &mut shared.cx();
     let first = gather.id;
-    let secondary = Gather::<DiscardQuarantined>::secondary(OPERATION).id;
-    assert_eq!(OpHandle::of(secondary), OPERATION);
+    let secondary = Gather::<DiscardQuarantined>::new_with_separate_ids(OPERATION).id;
+    assert_eq!(OpHandle::from_rpc_id(secondary), OPERATION);
     for _ in 0..1_000 {
-        gather.restart();
-        gather.call(cx, node(2), CALL);
+        gather.begin_next_round();
+        gather.call(cx, node_id(2), CALL);
         gather.record_reply(cx, reply(2, first, 1));
         gather.record_reply(cx, reply(2, secondary, 2));
         gather.record_reply(cx, reply(2, gather.id, 3));
-        assert_eq!(gather.response(node(2)), Some(&3));
-        assert_eq!(OpHandle::of(gather.id), OPERATION);
+        assert_eq!(gather.response(node_id(2)), Some(&3));
+        assert_eq!(OpHandle::from_rpc_id(gather.id), OPERATION);
     }
 }
 
@@ -82,7 +85,7 @@ fn gather_resends_with_backoff_until_response_is_recorded() {
     gather.record_reply(&mut shared.cx(), reply(2, gather.id, 0));
     assert!(
         gather
-            .accept(&mut shared.cx(), reply(3, gather.id, 0))
+            .accept_reply(&mut shared.cx(), reply(3, gather.id, 0))
             .is_some()
     );
     let mut resent = Vec::new();
@@ -91,19 +94,19 @@ fn gather_resends_with_backoff_until_response_is_recorded() {
         gather.resend_if_due(&mut shared.cx());
         resent.extend(recipients(&mut shared).into_iter().map(|to| (pauses, to)));
     }
-    assert_eq!(resent, [1, 3, 7].map(|pauses| (pauses, node(3))));
+    assert_eq!(resent, [1, 3, 7].map(|pauses| (pauses, node_id(3))));
 }
 
 #[test]
 fn gather_resends_pending_call_after_stale_epoch() {
     let (mut shared, mut gather) = pending_round();
-    gather.record(node(2), 0);
+    gather.record_response(node_id(2), 0);
     for from in 2..=4 {
         let mut rejection = reply(from, gather.id, 0);
         rejection.body = ReplyBody::StaleEpoch;
         gather.record_reply(&mut shared.cx(), rejection);
     }
-    assert_eq!(recipients(&mut shared), [node(3)]);
+    assert_eq!(recipients(&mut shared), [node_id(3)]);
     assert!(!gather.is_complete());
 }
 
@@ -112,9 +115,15 @@ fn gather_restart_cancels_calls_and_timer() {
     let (mut shared, mut gather) = pending_round();
     let now = shared.cluster.now.mono;
     let deadline = now + 5 * PAUSE;
-    assert_eq!(gather.wait(deadline), Flow::WaitUntil(now + PAUSE));
-    gather.restart();
+    assert_eq!(
+        gather.wait_for_next_timeout(deadline),
+        Flow::WaitUntil(now + PAUSE)
+    );
+    gather.begin_next_round();
     gather.resend(&mut shared.cx());
     assert_eq!(recipients(&mut shared), []);
-    assert_eq!(gather.wait(deadline), Flow::WaitUntil(deadline));
+    assert_eq!(
+        gather.wait_for_next_timeout(deadline),
+        Flow::WaitUntil(deadline)
+    );
 }

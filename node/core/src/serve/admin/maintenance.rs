@@ -2,10 +2,10 @@
 //!
 //! Most requests poll every member with [`poll_nodes`]. The reply lists the nodes that did not respond.
 
-mod activity;
-mod hints;
+mod hint_report;
+mod quarantine_listing;
 mod repair_status;
-mod salvage;
+mod top_and_slow_reports;
 pub(crate) mod transfer_share;
 mod verify;
 
@@ -13,7 +13,7 @@ use quorate_gossip::Instant;
 use quorate_ring::{NodeId, Phase};
 use quorate_wire::{
     CompactionStatus, ErrorBody, ErrorCode, MaintenanceReply, MaintenanceRequest, Response,
-    ScrubStatus, WithTimeout, activity::SLOW_REQUESTS_MAX,
+    ScrubStatus, WithTimeout, traffic_reports::SLOW_REQUESTS_MAX,
 };
 
 use self::verify::VerifyOp;
@@ -21,19 +21,19 @@ use crate::{
     cluster::hybrid_clock::unknown_time_error,
     message::{
         anti_entropy::AskRoots,
-        call::{AskTop, Call, CountHints},
         maintenance::{
-            AcceptLoss, AskCompaction, AskScrub, AskSlow, DiscardQuarantined, Drain,
+            AcceptDataLoss, AskCompaction, AskScrub, AskSlowLog, DiscardQuarantined, Drain,
             LOST_RANGES_MAX, QUARANTINE_ITEMS_MAX,
         },
+        rpc::{AskTopKeys, Call, CountHints},
     },
-    model::format_gate::GAP_REPORTS,
+    model::format_gate::LOST_RANGE_REPORTS_GATE,
     runtime::{
         context::{Cx, Origin},
         poll_nodes::poll_nodes,
         scatter_gather::Gather,
     },
-    serve::{admin::status, validate::invalid},
+    serve::{admin::status, validate::invalid_argument_error},
 };
 
 /// Starts the operation that serves a maintenance request.
@@ -42,7 +42,7 @@ pub(crate) fn begin(
     origin: Origin,
     request: WithTimeout<MaintenanceRequest>,
 ) -> Result<(), ErrorBody> {
-    let deadline = cx.cluster.deadline(request.timeout_ms);
+    let deadline = cx.cluster.request_deadline(request.timeout_ms);
     // Most maintenance requests are served from memory, so they get a shorter deadline.
     let short_deadline = cx.now.mono + cx.limits.status_wait;
     let ring = cx.cluster.ring.members().iter().map(|member| member.id);
@@ -56,7 +56,7 @@ pub(crate) fn begin(
                 nodes,
                 &CountHints,
                 short_deadline,
-                hints::report,
+                hint_report::report,
             );
         }
         MaintenanceRequest::Scrub { start } => {
@@ -68,7 +68,7 @@ pub(crate) fn begin(
             poll_nodes(cx, origin, ring, &call, short_deadline, report_compactions);
         }
         MaintenanceRequest::Verify { after } => {
-            let handle = cx.out.new_handle();
+            let handle = cx.out.new_op_handle();
             let op = VerifyOp::start(cx, handle, origin, after.unwrap_or_default(), deadline);
             cx.spawn(handle, op);
         }
@@ -89,13 +89,20 @@ pub(crate) fn begin(
             let node = find_node_by_name(cx, &node)?;
             // The listing shows each value's remaining time to live, which needs the cluster's time.
             cx.cluster_time_ms().ok_or_else(unknown_time_error)?;
-            let call = salvage::page_request(after.unwrap_or_default());
-            call_node(cx, origin, node, &call, deadline, salvage::report);
+            let call = quarantine_listing::page_request(after.unwrap_or_default());
+            call_node(
+                cx,
+                origin,
+                node,
+                &call,
+                deadline,
+                quarantine_listing::report,
+            );
         }
         MaintenanceRequest::Discard { node, ids } => {
             let node = find_node_by_name(cx, &node)?;
             if ids.len() > QUARANTINE_ITEMS_MAX {
-                return Err(invalid(format!(
+                return Err(invalid_argument_error(format!(
                     "at most {QUARANTINE_ITEMS_MAX} records can be discarded per request"
                 )));
             }
@@ -105,7 +112,7 @@ pub(crate) fn begin(
             });
         }
         MaintenanceRequest::TransferShare { percent } => {
-            transfer_share::begin(cx, origin, percent, short_deadline)?;
+            transfer_share::show_or_set_share(cx, origin, percent, short_deadline)?;
         }
         MaintenanceRequest::Drain { node, on } => {
             let node = find_node_by_name(cx, &node)?;
@@ -114,54 +121,62 @@ pub(crate) fn begin(
             });
         }
         MaintenanceRequest::AcceptLoss { node, ranges } => {
-            accept_loss(cx, origin, &node, &AcceptLoss { ranges }, short_deadline)?;
+            accept_data_loss(
+                cx,
+                origin,
+                &node,
+                &AcceptDataLoss { ranges },
+                short_deadline,
+            )?;
         }
         MaintenanceRequest::Finalize => unreachable!("the node routes this request to the ring"),
         MaintenanceRequest::Top => {
             let nodes = status::admitted_members(cx.cluster);
-            let report = activity::report_top;
-            poll_nodes(cx, origin, nodes, &AskTop, short_deadline, report);
+            let report = top_and_slow_reports::report_top;
+            poll_nodes(cx, origin, nodes, &AskTopKeys, short_deadline, report);
         }
         MaintenanceRequest::Slow { limit } => {
             if !(1..=SLOW_REQUESTS_MAX).contains(&limit) {
-                return Err(invalid(format!(
+                return Err(invalid_argument_error(format!(
                     "the limit must be 1 to {SLOW_REQUESTS_MAX}, not {limit}"
                 )));
             }
             let nodes = status::admitted_members(cx.cluster);
-            let call = AskSlow { limit };
+            let call = AskSlowLog { limit };
             poll_nodes(
                 cx,
                 origin,
                 nodes,
                 &call,
                 short_deadline,
-                move |cx, responses| activity::report_slow(cx, responses, limit),
+                move |cx, responses| top_and_slow_reports::report_slow(cx, responses, limit),
             );
         }
     }
     Ok(())
 }
 
-fn accept_loss(
+fn accept_data_loss(
     cx: &mut Cx<'_>,
     origin: Origin,
     name: &str,
-    call: &AcceptLoss,
+    call: &AcceptDataLoss,
     deadline: Instant,
 ) -> Result<(), ErrorBody> {
     let node = find_node_by_name(cx, name)?;
     if node != cx.cluster.me {
-        GAP_REPORTS.require(cx.cluster.version()).map_err(|error| {
-            let message = error.message;
-            invalid(format!(
-                "{message}, or connect to {name} itself: \
+        LOST_RANGE_REPORTS_GATE
+            .require_enabled(cx.cluster.version())
+            .map_err(|error| {
+                let message = error.message;
+                invalid_argument_error(format!(
+                    "{message}, or connect to {name} itself: \
                  `quorate accept-loss {name} --node HOST:PORT --pin`"
-            ))
-        })?;
+                ))
+            })?;
     }
     if call.ranges.len() > LOST_RANGES_MAX {
-        return Err(invalid(format!(
+        return Err(invalid_argument_error(format!(
             "at most {LOST_RANGES_MAX} ranges can be accepted per request"
         )));
     }
@@ -177,9 +192,9 @@ fn accept_loss(
 }
 
 fn find_node_by_name(cx: &Cx<'_>, name: &str) -> Result<NodeId, ErrorBody> {
-    let node = NodeId::of_name(name);
+    let node = NodeId::from_name(name);
     if node != cx.cluster.me && !cx.cluster.is_known_node(node) {
-        return Err(invalid(format!(
+        return Err(invalid_argument_error(format!(
             "there is no node {name:?}; see quorate cluster status"
         )));
     }
@@ -200,7 +215,10 @@ fn call_node<C: Call + Clone>(
             .response(node)
             .and_then(|response| report(cx, response))
         else {
-            let message = format!("{} is not responding; try again", cx.cluster.name(node));
+            let message = format!(
+                "{} is not responding; try again",
+                cx.cluster.node_name(node)
+            );
             return Response::Error(ErrorBody::new(ErrorCode::Unavailable, message));
         };
         Response::Maintenance(reply)
@@ -209,7 +227,7 @@ fn call_node<C: Call + Clone>(
 
 fn report_compactions(cx: &Cx<'_>, responses: &Gather<AskCompaction>) -> Response {
     let row = |node| CompactionStatus {
-        node: cx.cluster.name(node),
+        node: cx.cluster.node_name(node),
         silent: !responses.has_responded(node),
         ..responses.response(node).cloned().unwrap_or_default()
     };
@@ -222,7 +240,7 @@ fn report_scrubs(cx: &Cx<'_>, responses: &Gather<AskScrub>) -> Response {
     let row = |node| {
         let progress = responses.response(node).copied().unwrap_or_default();
         ScrubStatus {
-            node: cx.cluster.name(node),
+            node: cx.cluster.node_name(node),
             silent: !responses.has_responded(node),
             wished: progress.requested,
             fulfilled: progress.fulfilled,

@@ -7,7 +7,7 @@ use quorate_wire::{ClusterStatus, NodeState, NodeStatus, Response};
 
 use crate::{
     cluster::{Cluster, is_ring_member},
-    message::call::AskStatus,
+    message::rpc::AskStatus,
     runtime::{
         context::{Cx, Origin},
         poll_nodes::poll_nodes,
@@ -34,22 +34,22 @@ fn report(cx: &Cx<'_>, responses: &Gather<AskStatus>) -> Response {
         let mut row = responses.response(member.id).cloned().unwrap_or_default();
         if responses.response(member.id).is_none() {
             row.conditions
-                .extend(cx.cluster.unopenable_condition(member.id));
+                .extend(cx.cluster.unopenable_store_condition(member.id));
         }
         row.draining |= cx.cluster.draining.contains(&member.id);
         let is_unadmitted = cx.cluster.is_unadmitted(member.id);
-        row.applicant = is_unadmitted && cx.cluster.is_pending(&member.name);
+        row.applicant = is_unadmitted && cx.cluster.is_pending_member(&member.name);
         let state = if !is_unadmitted {
             cx.cluster
                 .gossip
-                .state(member.id)
+                .member_state(member.id)
                 .unwrap_or(MemberState::Up)
         } else if cx.cluster.recently_asked_to_join(member.id) {
             MemberState::Up
         } else {
             MemberState::Down
         };
-        row.rebuilding |= cx.cluster.config.is_suspended(member.id);
+        row.rebuilding |= cx.cluster.config.is_suspended_for_rebuild(member.id);
         row.name.clone_from(&member.name);
         row.address.clone_from(&member.address);
         row.zone.clone_from(&member.zone);

@@ -15,30 +15,28 @@ use quorate_wire::{
 
 use crate::{
     cluster::buckets::Catalogue,
-    effect::api::HostStatus,
+    effect::node_io::HostStatus,
     message::{
         ForwardRequest, Message, Principal, Role, RpcId,
-        fetch::Fetch,
+        fetch_record::Fetch,
         gc::GcMessage,
         maintenance::{Drain, MaintenanceMessage},
-        ring::RingMessage,
+        ring_change::RingMessage,
     },
     model::gc_epoch::GcEpoch,
-    node::fixture::{Fixture, node, record_key},
-    storage::gc_epochs::slot_of,
+    node::fixture::{Fixture, node_id, record_key},
+    storage::gc_epochs::slot_of_token,
 };
 
 /// Counts the `Fetch` messages that the node has sent to find out whether a write was applied.
 fn fetch_count(fixture: &mut Fixture) -> usize {
     let fetches = fixture.take_sent(|message| match message {
         Message::Fetch {
-            request:
-                Fetch {
-                    digest_threshold: full_max,
-                    ..
-                },
+            request: Fetch {
+                digest_threshold, ..
+            },
             ..
-        } if *full_max != Some(0) => Some(()),
+        } if *digest_threshold != Some(0) => Some(()),
         _ => None,
     });
     fetches.len()
@@ -59,7 +57,7 @@ fn forward_to_replica(fixture: &mut Fixture, key: &str, gc_epoch: GcEpoch) {
         op_id: Bytes::copy_from_slice(&[7; 16]),
         ..WriteRequest::default()
     };
-    let principal = Principal::internal("test", Role::Write);
+    let principal = Principal::for_internal_request("test", Role::Write);
     let bucket = fixture
         .node
         .shared
@@ -129,13 +127,17 @@ fn request_without_required_role_is_denied() {
     }
     let get = GetRequest::default();
     let get = fixture.request_as(Role::Read, Request::Get(get));
-    assert_eq!(fixture.error_code(get), "invalid_argument", "access is allowed");
+    assert_eq!(
+        fixture.error_code(get),
+        "invalid_argument",
+        "access is allowed"
+    );
 }
 
 #[test]
 fn late_write_reads_replicas_before_applying() {
     let mut fixture = Fixture::new(3);
-    let key = fixture.key(true);
+    let key = fixture.key_by_ownership(true);
     let now = fixture.now.wall_ms;
     fixture.put(&key, |write| write.issued_ms = now - 100);
     assert_eq!(fetch_count(&mut fixture), 0);
@@ -159,7 +161,7 @@ fn retry_does_not_extend_ttl() {
         write.ttl_ms = Some(60_000);
     });
     fixture.expect_written(put);
-    let record = fixture.stored("session").expect("it is stored");
+    let record = fixture.stored_record("session").expect("it is stored");
     let expires = record.version_set.expires_at_ms().expect("it expires");
     assert!(expires <= sent_ms + 60_001);
 }
@@ -168,7 +170,7 @@ fn retry_does_not_extend_ttl() {
 fn node_without_cluster_time_rejects_only_ttl_writes() {
     let mut fixture = Fixture::new(3);
     for peer in [2, 3] {
-        fixture.stop_peer(node(peer));
+        fixture.stop_peer(node_id(peer));
     }
     fixture.restart();
     fixture.advance_ms(2_000);
@@ -177,7 +179,7 @@ fn node_without_cluster_time_rejects_only_ttl_writes() {
         write.ttl_ms = Some(60_000);
     });
     assert_eq!(fixture.error_code(with_ttl), "overloaded");
-    assert!(fixture.stored("a").is_none());
+    assert!(fixture.stored_record("a").is_none());
     let without_ttl = fixture.put("b", |write| write.w = Some(1));
     assert_eq!(fixture.expect_written(without_ttl).durable_on, ["n1"]);
 }
@@ -185,7 +187,7 @@ fn node_without_cluster_time_rejects_only_ttl_writes() {
 #[test]
 fn low_disk_forwards_puts_but_coordinates_deletes() {
     let mut fixture = Fixture::new(3);
-    let key = fixture.key(true);
+    let key = fixture.key_by_ownership(true);
     fixture.node.handle_host_status(HostStatus {
         disk_low: true,
         ..HostStatus::default()
@@ -205,12 +207,12 @@ fn low_disk_forwards_puts_but_coordinates_deletes() {
 #[test]
 fn overload_error_names_exceeded_limit() {
     let mut fixture = Fixture::new(3);
-    let key = fixture.key(true);
-    fixture.hold_disk();
+    let key = fixture.key_by_ownership(true);
+    fixture.hold_disk_completions();
     fixture.node.shared.cluster.limits.requests_max = 1;
     fixture.put(&key, |_| {});
     let second = fixture.put(&key, |_| {});
-    let Some(Response::Error(error)) = fixture.reply(second) else {
+    let Some(Response::Error(error)) = fixture.reply_for(second) else {
         panic!("it is one too many");
     };
     assert_eq!(error.limit, Some(Limit::RequestsInFlight));
@@ -220,7 +222,7 @@ fn overload_error_names_exceeded_limit() {
 #[test]
 fn drained_node_serves_peers_but_rejects_clients() {
     let mut fixture = Fixture::new(3);
-    let key = fixture.key(true);
+    let key = fixture.key_by_ownership(true);
     let id = RpcId(1);
     let body = MaintenanceMessage::Drain(Drain { on: true });
     fixture.receive(2, Message::Maintenance { id, body });
@@ -233,13 +235,13 @@ fn drained_node_serves_peers_but_rejects_clients() {
         "it coordinates for another node"
     );
     let status = fixture.request(Request::Ring);
-    assert!(matches!(fixture.reply(status), Some(Response::Ring(_))));
+    assert!(matches!(fixture.reply_for(status), Some(Response::Ring(_))));
 }
 
 #[test]
 fn duplicated_forward_is_executed_once() {
     let mut fixture = Fixture::new(3);
-    let key = fixture.key(true);
+    let key = fixture.key_by_ownership(true);
     forward_to_replica(&mut fixture, &key, GcEpoch::ZERO);
     forward_to_replica(&mut fixture, &key, GcEpoch::ZERO);
     assert_eq!(fixture.take_replicates().len(), 2);
@@ -248,7 +250,7 @@ fn duplicated_forward_is_executed_once() {
 #[test]
 fn non_replica_rejects_forwarded_write() {
     let mut fixture = Fixture::new(5);
-    let key = fixture.key(false);
+    let key = fixture.key_by_ownership(false);
     forward_to_replica(&mut fixture, &key, GcEpoch::ZERO);
     assert_eq!(
         stale_epoch_count(&mut fixture),
@@ -264,8 +266,8 @@ fn non_replica_rejects_forwarded_write() {
 #[test]
 fn forwarded_write_with_stale_gc_epoch_is_rejected() {
     let mut fixture = Fixture::new(3);
-    let key = fixture.key(true);
-    let slot = slot_of(record_key(&fixture.node.shared.cluster, &key).token);
+    let key = fixture.key_by_ownership(true);
+    let slot = slot_of_token(record_key(&fixture.node.shared.cluster, &key).token);
     fixture
         .node
         .shared
@@ -301,7 +303,8 @@ fn uuid_v7_at(time_ms: u64) -> Bytes {
 fn write_with_old_op_id_date_reads_replicas_first() {
     for (age_ms, copies) in [(0, 2), (200, 2), (300, 0), (60_000, 0)] {
         let mut fixture = Fixture::new(3);
-        let id = quorate_wire::WriterPool::default().begin(fixture.now.wall_ms - age_ms, || 1);
+        let id = quorate_wire::OpIdAllocator::default()
+            .allocate_op_id(fixture.now.wall_ms - age_ms, || 1);
         fixture.put("k", |write| {
             write.op_id = Bytes::copy_from_slice(&id.to_be_bytes());
         });
@@ -330,10 +333,10 @@ fn reads_of_freed_bucket_generation_are_rejected() {
     let get = fixture.get("k", 2);
     let config = fixture.config();
     let epoch = config.epoch;
-    let mut catalogue = Catalogue::initial(3);
+    let mut catalogue = Catalogue::with_default_bucket(3);
     let mut change = |change| {
         catalogue
-            .change_bulk_loads(node(1), "default", &change, epoch)
+            .change_bulk_loads(node_id(1), "default", &change, epoch)
             .unwrap()
     };
     let begun = change(BulkLoadChange::Begin {
@@ -342,7 +345,7 @@ fn reads_of_freed_bucket_generation_are_rejected() {
     });
     let swapped = change(BulkLoadChange::Swap(begun.open_load().unwrap().ticket));
     change(BulkLoadChange::Free(swapped.kept()[0].contents.clone()));
-    fixture.adopt(&config.with_buckets(catalogue.to_bytes().into(), String::new()));
+    fixture.adopt_config(&config.with_buckets(catalogue.to_bytes().into(), String::new()));
     assert_eq!(fixture.error_code(get), "unavailable");
 
     let request = Fetch {

@@ -14,11 +14,11 @@
 //! majority read cannot return older data. Other reads respond immediately and repair in the
 //! background.
 
-mod call;
 mod digest;
 mod fallback;
 mod hedge;
 mod repair;
+mod replica_call;
 mod responses;
 
 use std::{collections::BTreeSet, sync::Arc};
@@ -28,14 +28,14 @@ use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 use quorate_wire::{BucketInfo, Cause, ErrorBody, ErrorCode, GetReply, Response};
 
-use self::call::{FetchResult, FetchedCopy, ReadCall};
+use self::replica_call::{FetchResult, FetchedCopy, ReadCall};
 use crate::{
-    cluster::{hybrid_clock::unknown_time_error, owners::SiteScope},
+    cluster::{hybrid_clock::unknown_time_error, key_owners::QuorumSiteScope},
     effect::{
-        event::Event,
-        notice::{Notice, ReadOutcome, RepairFailure, RepairOutcome},
+        internal_message::{OperationNotice, ReadOutcome, RepairFailure, RepairOutcome},
+        observability_event::Event,
     },
-    message::fetch::Fetch,
+    message::fetch_record::Fetch,
     model::{
         gc_epoch::GcEpoch,
         quorum::{Nodes, Quorum, SloppyFallbacks, Threshold},
@@ -44,15 +44,18 @@ use crate::{
     replica::{CorruptionId, Job, JobResult, LocalRecord, OpHandle, Rejection, StoredRecord},
     runtime::{
         context::{Cx, Origin},
-        operation::{ExclusiveRole, Flow, GcSlots, Input, OpTags, Operation, cancelled_error},
+        operation_table::{
+            ExclusiveKeyRole, Flow, GcEpochSlots, Input, Operation, OperationFlags, cancelled_error,
+        },
         scatter_gather::Gather,
     },
     serve::{
-        add_omitted_conflicts, latency_probe::probe_slow_replica, to_full_version,
+        add_omitted_conflicts, latency_probe::probe_slow_replica, to_version_with_conflicts,
         validate::check_not_dropped,
     },
     storage::{
-        RecordKey, feed::state_digest, gap::CORRUPTION_ADVICE, identity::lifecycle::Lifecycle,
+        RecordKey, change_log::state_digest, data_dir_identity::process_state::Lifecycle,
+        lost_range::CORRUPTION_ADVICE,
     },
 };
 
@@ -79,7 +82,7 @@ pub(crate) enum ReadRequester {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ReadRules {
     pub(crate) threshold: Threshold,
-    pub(crate) scope: SiteScope,
+    pub(crate) scope: QuorumSiteScope,
     /// True for a sloppy quorum: fallback nodes may substitute for replicas that do not respond.
     pub(crate) sloppy: bool,
     /// True if the caller relies on a "not found" result. At least one owner of the key must then
@@ -91,7 +94,7 @@ pub(crate) struct ReadRules {
 
 impl ReadRules {
     /// Returns the rules for a read of `count` sites.
-    pub(crate) fn in_sites(mut self, count: u8, bucket: &BucketInfo) -> Self {
+    pub(crate) fn with_site_count(mut self, count: u8, bucket: &BucketInfo) -> Self {
         self.scope.count = count;
         // A multi-site read must see the owners' data in each site, so it cannot use fallbacks.
         self.sloppy &= count == 1 || bucket.site_count() == 1;
@@ -159,7 +162,7 @@ pub(crate) struct ReadOp {
 impl ReadOp {
     /// Starts to recover the corrupt local record from all other replicas. `None` if there are no others, or
     /// any of them is unreachable.
-    pub(crate) fn start_recovery(
+    pub(crate) fn start_corruption_recovery(
         cx: &mut Cx<'_>,
         handle: OpHandle,
         record_key: RecordKey,
@@ -170,7 +173,7 @@ impl ReadOp {
         }
         let rules = ReadRules {
             threshold: Threshold::All,
-            scope: SiteScope {
+            scope: QuorumSiteScope {
                 entry_node: cx.cluster.me,
                 count: u8::MAX,
             },
@@ -204,8 +207,8 @@ impl ReadOp {
             reader,
             quorum: cx
                 .cluster
-                .quorum_for(&record_key, rules.threshold, rules.scope),
-            repair_quorum: Quorum::all_of([]),
+                .quorum_for_sites(&record_key, rules.threshold, rules.scope),
+            repair_quorum: Quorum::requiring_all([]),
             record_key,
             rules,
             fallbacks: Vec::new(),
@@ -227,11 +230,11 @@ impl ReadOp {
             reserved_bytes: 0,
         };
         op.corruption_id = cx.replica.corruption_id(&op.record_key);
-        op.is_local_suspect = op.is_recovery();
+        op.is_local_suspect = op.is_corruption_recovery();
         op.cached = cx
             .replica
             .cached_record_for_read(&op.record_key)
-            .filter(|_| !op.is_recovery());
+            .filter(|_| !op.is_corruption_recovery());
         cx.latencies.hedging.record_read();
         if !op.fetch_initial_quorum(cx) {
             return Err(cx.cluster.unavailable_error(
@@ -256,7 +259,7 @@ impl ReadOp {
             if !self.rules.sloppy
                 || !self
                     .quorum
-                    .is_met_with(reaches, SloppyFallbacks::Spare(&fallbacks))
+                    .is_met_with_fallbacks(reaches, SloppyFallbacks::Spare(&fallbacks))
             {
                 return false;
             }
@@ -264,10 +267,10 @@ impl ReadOp {
         }
         self.repair_quorum = self.current_repair_quorum(cx);
         let mut order = cx.reachable_by_latency(self.quorum.owners());
-        order.sort_by_key(|node| !self.notifiers().contains(node));
+        order.sort_by_key(|node| !self.nodes_that_reported_change().contains(node));
         let mut order = self.quorum.shortest_quorum(order);
         let others: Nodes = self
-            .notifiers()
+            .nodes_that_reported_change()
             .iter()
             .filter(|node| !order.contains(node))
             .copied()
@@ -281,12 +284,12 @@ impl ReadOp {
         self.wake_at = self.fallback_at;
         let mut full = true;
         for node in order {
-            if node != cx.cluster.me || !self.is_recovery() {
+            if node != cx.cluster.me || !self.is_corruption_recovery() {
                 self.fetch_from(cx, node, full);
-                full = self.is_recovery();
+                full = self.is_corruption_recovery();
             }
         }
-        if self.is_recovery() {
+        if self.is_corruption_recovery() {
             self.fetch_hints(cx);
         }
         true
@@ -302,7 +305,7 @@ impl ReadOp {
         }
     }
 
-    fn notifiers(&self) -> &[NodeId] {
+    fn nodes_that_reported_change(&self) -> &[NodeId] {
         match &self.reader {
             ReadRequester::Client { notifiers, .. } => notifiers,
             ReadRequester::ParentOp(_) | ReadRequester::Recovery => &[],
@@ -326,7 +329,7 @@ impl ReadOp {
         }
     }
 
-    const fn is_recovery(&self) -> bool {
+    const fn is_corruption_recovery(&self) -> bool {
         matches!(self.reader, ReadRequester::Recovery)
     }
 
@@ -334,9 +337,9 @@ impl ReadOp {
     fn fetch_from(&mut self, cx: &mut Cx<'_>, node: NodeId, full: bool) {
         self.resend_at.remove(&node);
         let sent = cx.now.mono;
-        let hedge = self.hedge_deadline(cx, node);
+        let hedge_at = self.hedge_deadline(cx, node);
         self.retry_at = sent + cx.rpc_timeout(node);
-        self.wake_at = hedge
+        self.wake_at = hedge_at
             .map_or(self.retry_at, |at| at.min(self.retry_at))
             .min(self.wake_at);
         let mut call = ReadCall {
@@ -346,13 +349,13 @@ impl ReadOp {
                 cached_hash: None,
             },
             is_fallback: self.fallbacks.contains(&node),
-            hedge_at: hedge,
+            hedge_at,
         };
         if call.is_fallback {
             self.calls.call(cx, node, call);
         } else if node == cx.cluster.me {
             // Read locally with a job, because a loopback message would have to be decoded again.
-            cx.submit(self.handle, &self.record_key, Job::Read);
+            cx.submit_job(self.handle, &self.record_key, Job::Read);
             self.calls.mark_pending(cx, node, call);
         } else {
             call.fetch.cached_hash = self.cached.as_deref().map(StoredRecord::fingerprint);
@@ -362,7 +365,7 @@ impl ReadOp {
     }
 
     /// Records the response of a node. `counts` says whether it may count towards the quorum.
-    fn record_copy(
+    fn record_fetched_copy(
         &mut self,
         cx: &mut Cx<'_>,
         node: NodeId,
@@ -378,11 +381,12 @@ impl ReadOp {
                 ReadRequester::Recovery => Ok(()),
             };
             if let Err(error) = reserved {
-                return self.end(cx, Err(error));
+                return self.finish_read(cx, Err(error));
             }
         }
-        let counts = counts || self.try_count_as_fallback(cx, node);
-        self.calls.record(node, FetchResult::Copy { copy, counts });
+        let counts = counts || self.count_untrusted_as_fallback(cx, node);
+        self.calls
+            .record_response(node, FetchResult::Copy { copy, counts });
         match self.phase {
             ReadPhase::Gathering => self.check_quorum(cx),
             ReadPhase::Repairing { .. } => self.on_copy_while_repairing(cx, node),
@@ -391,12 +395,12 @@ impl ReadOp {
 
     /// Records that a node has no usable copy of the key.
     fn record_failure(&mut self, cx: &mut Cx<'_>, node: NodeId) -> Flow {
-        self.calls.record(node, FetchResult::Failed);
+        self.calls.record_response(node, FetchResult::Failed);
         match self.phase {
             ReadPhase::Gathering => self.check_quorum(cx),
             ReadPhase::Repairing { .. } => {
                 self.fetch_from_next_replica(cx);
-                self.wait()
+                self.wait_for_next_timeout()
             }
         }
     }
@@ -436,17 +440,18 @@ impl ReadOp {
     }
 
     /// Returns the copies that the nodes have sent.
-    fn copies(&self) -> impl Iterator<Item = (NodeId, &FetchedCopy)> {
+    fn fetched_copies(&self) -> impl Iterator<Item = (NodeId, &FetchedCopy)> {
         let responses = self.calls.responses();
-        responses.filter_map(|(node, response)| Some((node, response.copy()?)))
+        responses.filter_map(|(node, response)| Some((node, response.fetched_copy()?)))
     }
 
     /// Returns the version sets of the copies received so far.
     fn fetched_version_sets(&self) -> impl Iterator<Item = &VersionSet> {
-        self.copies().filter_map(|(_, copy)| copy.version_set())
+        self.fetched_copies()
+            .filter_map(|(_, copy)| copy.version_set())
     }
 
-    fn has_failed(&self, node: NodeId) -> bool {
+    fn has_node_failed(&self, node: NodeId) -> bool {
         matches!(self.calls.response(node), Some(FetchResult::Failed))
     }
 
@@ -466,9 +471,9 @@ impl ReadOp {
             if expected < lacking && !self.fetch_from_another(cx) && self.calls.is_complete() {
                 return self.fail_without_quorum(cx);
             }
-            return self.wait();
+            return self.wait_for_next_timeout();
         }
-        if cfg!(debug_assertions) && !self.is_recovery() {
+        if cfg!(debug_assertions) && !self.is_corruption_recovery() {
             let responded = |node| self.counts_as_replica(node);
             if !self.rules.sloppy {
                 assert!(
@@ -481,14 +486,14 @@ impl ReadOp {
             }
         }
         if let Some(notifier) = self
-            .notifiers()
+            .nodes_that_reported_change()
             .iter()
             .find(|node| !self.has_responded(**node))
         {
-            return if self.has_failed(*notifier) || !cx.cluster.reaches(*notifier) {
+            return if self.has_node_failed(*notifier) || !cx.cluster.reaches(*notifier) {
                 self.fail_without_quorum(cx)
             } else {
-                self.wait()
+                self.wait_for_next_timeout()
             };
         }
         if let Some(flow) = self.ensure_session_covered(cx) {
@@ -498,11 +503,11 @@ impl ReadOp {
             .unanimous_record()
             .filter(|_| !self.repair_quorum.is_joint())
         {
-            return self.end(cx, Ok(&agreed.record.version_set));
+            return self.finish_read(cx, Ok(&agreed.record.version_set));
         }
         match self.merge_responses(cx) {
             Ok(Some(merged)) => self.repair_stale(cx, merged),
-            Ok(None) => self.wait(),
+            Ok(None) => self.wait_for_next_timeout(),
             Err(_) => {
                 cx.out.event(Event::EqualDotsDiffer {
                     key: self.record_key.clone(),
@@ -510,7 +515,7 @@ impl ReadOp {
                 });
                 let message = "replicas hold different values with the same version id (dot)";
                 let error = ErrorBody::new(ErrorCode::Internal, message);
-                self.end(cx, Err(error))
+                self.finish_read(cx, Err(error))
             }
         }
     }
@@ -538,7 +543,7 @@ impl ReadOp {
         let mut is_compacted = false;
         for versions in self.fetched_version_sets() {
             found.join(versions.version_vector());
-            is_compacted |= versions.rules().may_have_dropped_nodes();
+            is_compacted |= versions.rules().vector_may_omit_nodes();
         }
         if found.dominates(&seen) {
             return None;
@@ -551,21 +556,23 @@ impl ReadOp {
             }
         }
         if !self.calls.is_complete() {
-            return Some(self.wait());
+            return Some(self.wait_for_next_timeout());
         }
         let is_covered = |(actor, n): (Actor, u64)| {
-            let is_gone = is_compacted && found.get(actor) == 0 || actor.is_synthetic();
-            n <= found.get(actor) || actor.epoch < found.newest_entry_of(actor.uuid).0 || is_gone
+            let is_gone = is_compacted && found.get(actor) == 0 || actor.is_placeholder();
+            n <= found.get(actor)
+                || actor.epoch < found.newest_entry_of_node(actor.uuid).0
+                || is_gone
         };
-        let all = Quorum::all_of(owners).is_met(|node| self.counts_as_replica(node));
+        let all = Quorum::requiring_all(owners).is_met(|node| self.counts_as_replica(node));
         if all && (found.is_empty() || seen.iter().all(is_covered)) {
             return None;
         }
-        Some(self.fail_behind_session(cx))
+        Some(self.fail_older_than_session(cx))
     }
 
-    fn fail_behind_session(&self, cx: &mut Cx<'_>) -> Flow {
-        let owners = Quorum::all_of(cx.cluster.owners(&self.record_key));
+    fn fail_older_than_session(&self, cx: &mut Cx<'_>) -> Flow {
+        let owners = Quorum::requiring_all(cx.cluster.owners(&self.record_key));
         let unresponsive = owners.missing_voters(|node| self.has_responded(node));
         let message = format!(
             "{} of {} replicas of key {} responded, but none has every version that this session \
@@ -573,9 +580,9 @@ impl ReadOp {
             self.quorum_response_count(),
             owners.owners().len(),
             &self.record_key,
-            cx.cluster.names(unresponsive).join(", "),
+            cx.cluster.node_names(unresponsive).join(", "),
         );
-        self.end(cx, Err(ErrorBody::new(ErrorCode::Stale, message)))
+        self.finish_read(cx, Err(ErrorBody::new(ErrorCode::Stale, message)))
     }
 
     fn has_responded(&self, node: NodeId) -> bool {
@@ -588,33 +595,33 @@ impl ReadOp {
         // Repairs that are under way carry the old result, so they must not count for the restarted read.
         cx.repairs.remove_waiter(&self.record_key, self.handle);
         self.outdated_repairs = self.local_repairs;
-        self.calls.restart();
+        self.calls.begin_next_round();
         self.phase = ReadPhase::Gathering;
-        self.is_local_suspect = self.is_recovery();
+        self.is_local_suspect = self.is_corruption_recovery();
         self.corruption_id = cx.replica.corruption_id(&self.record_key);
         if !self.fetch_initial_quorum(cx) {
             return self.fail_without_quorum(cx);
         }
-        self.wait()
+        self.wait_for_next_timeout()
     }
 
     /// Fails the read because too few nodes have responded or been repaired.
     fn fail_without_quorum(&mut self, cx: &mut Cx<'_>) -> Flow {
         if let ReadPhase::Repairing { rejections, .. } = &self.phase {
             let error = self.repair_timeout_error(cx, rejections);
-            return self.end(cx, Err(error));
+            return self.finish_read(cx, Err(error));
         }
         if self.responses_still_needed(cx) == 0 {
             // A quorum responded, but lacks versions that the client has seen, or sent only digests.
             if self.session_vector().is_some_and(|seen| !seen.is_empty()) {
-                return self.fail_behind_session(cx);
+                return self.fail_older_than_session(cx);
             }
             let key = &self.record_key;
             let message = format!("no replica sent the value of key {key} in time. Try again");
-            return self.end(cx, Err(ErrorBody::new(ErrorCode::Unavailable, message)));
+            return self.finish_read(cx, Err(ErrorBody::new(ErrorCode::Unavailable, message)));
         }
-        if self.fallback_response_count() > 0 && self.is_inconclusive() {
-            return self.end(cx, Err(self.inconclusive_error(cx)));
+        if self.fallback_response_count() > 0 && self.lacks_required_fallback_value() {
+            return self.finish_read(cx, Err(self.only_empty_fallbacks_error(cx)));
         }
         let failed = |node: &NodeId| self.calls.was_called(*node) || !cx.cluster.reaches(*node);
         let others = self
@@ -636,19 +643,19 @@ impl ReadOp {
             self.quorum.owners().len(),
             &self.record_key,
             self.quorum.votes_needed(),
-            cx.cluster.names(others).join(", ")
+            cx.cluster.node_names(others).join(", ")
         );
         let error = ErrorBody::new(ErrorCode::Unavailable, message).with_advice(advice);
-        self.end(cx, Err(ErrorBody { cause, ..error }))
+        self.finish_read(cx, Err(ErrorBody { cause, ..error }))
     }
 
-    fn end(&self, cx: &mut Cx<'_>, mut result: Result<&VersionSet, ErrorBody>) -> Flow {
+    fn finish_read(&self, cx: &mut Cx<'_>, mut result: Result<&VersionSet, ErrorBody>) -> Flow {
         // Hints may have held values that are all deleted or expired after the merge. Fallbacks
         // alone cannot prove that the key has no value.
         let now_ms = cx.cluster_time_ms().unwrap_or(0);
         let is_empty = |merged: &&VersionSet| merged.live_values(now_ms).next().is_none();
         if self.cannot_prove_absence() && result.as_ref().is_ok_and(is_empty) {
-            result = Err(self.inconclusive_error(cx));
+            result = Err(self.only_empty_fallbacks_error(cx));
         }
         match &self.reader {
             ReadRequester::Recovery => {}
@@ -658,7 +665,8 @@ impl ReadOp {
                     Ok(version_set) => ReadOutcome::Quorum(version_set.clone(), self.gc_epoch),
                     Err(error) => ReadOutcome::Failed(error),
                 };
-                cx.out.notify(*parent, Notice::Read(outcome));
+                cx.out
+                    .notify_operation(*parent, OperationNotice::Read(outcome));
             }
             ReadRequester::Client { origin, .. } => {
                 let reply = result.and_then(|merged| self.build_reply(cx, merged));
@@ -670,7 +678,7 @@ impl ReadOp {
 
     fn build_reply(&self, cx: &Cx<'_>, merged: &VersionSet) -> Result<GetReply, ErrorBody> {
         // A feed still shows expired values, and reports their later removal as a separate change.
-        let now_ms = if self.notifiers().is_empty() {
+        let now_ms = if self.nodes_that_reported_change().is_empty() {
             cx.time_for_expiry(merged).ok_or_else(unknown_time_error)?
         } else {
             0
@@ -680,11 +688,11 @@ impl ReadOp {
             add_omitted_conflicts(merged, &mut reply.siblings);
         }
         Ok(GetReply {
-            digest: feed_digest(self.notifiers(), &self.record_key, merged),
+            digest: feed_dedup_digest(self.nodes_that_reported_change(), &self.record_key, merged),
             contacted: u8::try_from(self.calls.called_nodes().count()).unwrap_or(u8::MAX),
             responded: u8::try_from(self.quorum_response_count()).unwrap_or(u8::MAX),
             fallbacks: u8::try_from(self.fallback_response_count()).unwrap_or(u8::MAX),
-            replicas: cx.cluster.replicas_to_report(self.record_key.bucket),
+            replicas: cx.cluster.replica_count_for_clients(self.record_key.bucket),
             ..reply
         })
     }
@@ -694,18 +702,27 @@ impl ReadOp {
         match done {
             // The cluster has not accepted this node's data directory yet, so ignore the local record.
             // It may hold a deleted value whose tombstone the other replicas have purged.
-            JobResult::Read(_) if !cx.may_acknowledge() => self.record_failure(cx, cx.cluster.me),
+            JobResult::Read(_) if !cx.counts_toward_quorums() => {
+                self.record_failure(cx, cx.cluster.me)
+            }
             JobResult::Read(state) => {
                 let me = cx.cluster.me;
                 let alone = cx.replica.lifecycle() == Lifecycle::Isolated
                     && self.quorum.votes_needed() == 1;
-                let counts = cx.replica.counts_for_reads() || alone;
+                let counts = cx.replica.counts_for_read_quorum() || alone;
                 match state {
-                    LocalRecord::Absent => self.record_copy(cx, me, FetchedCopy::Absent, counts),
+                    LocalRecord::Absent => {
+                        self.record_fetched_copy(cx, me, FetchedCopy::Absent, counts)
+                    }
                     LocalRecord::Present(stored) => {
                         let suspect = stored.record.suspect;
                         self.is_local_suspect |= suspect;
-                        self.record_copy(cx, me, FetchedCopy::Full(stored), !suspect && counts)
+                        self.record_fetched_copy(
+                            cx,
+                            me,
+                            FetchedCopy::Full(stored),
+                            !suspect && counts,
+                        )
                     }
                     LocalRecord::Unreadable => {
                         self.is_local_suspect = true;
@@ -720,21 +737,21 @@ impl ReadOp {
                     let why = if let Rejection::Limit(limit) = rejection {
                         RepairFailure::Limit(limit)
                     } else {
-                        RepairFailure::Other(rejection.name())
+                        RepairFailure::Other(rejection.wire_name())
                     };
                     self.on_repair_rejected(cx, cx.cluster.me, why)
                 }
             },
             JobResult::Stored { .. } => self.on_local_repair_done(cx),
             JobResult::Coordinated { .. } | JobResult::GcStarted(_) | JobResult::Strong(_) => {
-                self.wait()
+                self.wait_for_next_timeout()
             }
         }
     }
 
     fn on_cancel(&mut self, cx: &mut Cx<'_>) -> Flow {
         cx.replica.cancel_queued_jobs(&self.record_key, self.handle);
-        self.end(cx, Err(cancelled_error()))
+        self.finish_read(cx, Err(cancelled_error()))
     }
 
     /// Restarts the read after a ring change, if the owners differ or a repair is under way.
@@ -742,14 +759,14 @@ impl ReadOp {
         if matches!(self.reader, ReadRequester::Client { .. })
             && let Err(error) = check_not_dropped(cx, self.record_key.bucket)
         {
-            return self.end(cx, Err(error));
+            return self.finish_read(cx, Err(error));
         }
         let quorum =
             cx.cluster
-                .quorum_for(&self.record_key, self.rules.threshold, self.rules.scope);
+                .quorum_for_sites(&self.record_key, self.rules.threshold, self.rules.scope);
         if quorum == self.quorum && matches!(self.phase, ReadPhase::Gathering) {
             self.repair_quorum = self.current_repair_quorum(cx);
-            return self.wait();
+            return self.wait_for_next_timeout();
         }
         self.quorum = quorum;
         self.restart(cx)
@@ -771,7 +788,7 @@ pub(crate) fn to_get_reply(
 }
 
 /// Returns the digest by which a feed deduplicates this state. `None` if it has none, or for other reads.
-pub(crate) fn feed_digest(
+pub(crate) fn feed_dedup_digest(
     notifiers: &[NodeId],
     key: &RecordKey,
     state: &VersionSet,
@@ -789,11 +806,11 @@ fn to_get_reply_at(cx: &Cx<'_>, key: &RecordKey, state: &VersionSet, now_ms: u64
     let seal = || {
         cluster
             .context_key
-            .seal(cluster.id, key, &state.context_at(now_ms))
+            .encode_with_mac(cluster.id, key, &state.context_at(now_ms))
     };
     GetReply {
         siblings: live
-            .map(|(dot, sibling)| to_full_version(&state, dot, sibling, true))
+            .map(|(dot, sibling)| to_version_with_conflicts(&state, dot, sibling, true))
             .collect(),
         context: (!state.version_vector().is_empty()).then(seal),
         ..GetReply::default()
@@ -804,14 +821,14 @@ impl Operation for ReadOp {
     fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
         match input {
             Input::Reply(reply) => self.on_reply(cx, reply),
-            Input::Notice(Notice::JobDone(done)) => self.on_local_result(cx, done),
-            Input::Notice(Notice::Repaired(RepairOutcome { replica, rejection })) => {
+            Input::Notice(OperationNotice::JobDone(done)) => self.on_local_result(cx, done),
+            Input::Notice(OperationNotice::Repaired(RepairOutcome { replica, rejection })) => {
                 match rejection {
                     None => self.on_repair_done(cx, replica),
                     Some(why) => self.on_repair_rejected(cx, replica, why),
                 }
             }
-            Input::Notice(_) => self.wait(),
+            Input::Notice(_) => self.wait_for_next_timeout(),
             Input::Timeout => self.on_timeout(cx),
             Input::Cancel => self.on_cancel(cx),
             Input::ConfigChanged => self.on_config_changed(cx),
@@ -819,20 +836,20 @@ impl Operation for ReadOp {
         }
     }
 
-    fn wait(&self) -> Flow {
+    fn wait_for_next_timeout(&self) -> Flow {
         let resends = self.resend_at.values().copied();
         Flow::WaitUntil(resends.fold(self.wake_at.min(self.deadline), Instant::min))
     }
 
-    fn tags(&self) -> OpTags {
+    fn operation_flags(&self) -> OperationFlags {
         let of_reader = match self.reader {
-            ReadRequester::Client { origin, .. } => OpTags::cancellable(origin),
-            ReadRequester::ParentOp(_) | ReadRequester::Recovery => OpTags::default(),
+            ReadRequester::Client { origin, .. } => OperationFlags::cancellable_by(origin),
+            ReadRequester::ParentOp(_) | ReadRequester::Recovery => OperationFlags::default(),
         };
-        let recovery = || ExclusiveRole::Recovery(self.record_key.clone());
-        OpTags {
-            gc_slots: GcSlots::of(self.record_key.token),
-            role: self.is_recovery().then(recovery),
+        let recovery = || ExclusiveKeyRole::Recovery(self.record_key.clone());
+        OperationFlags {
+            gc_slots: GcEpochSlots::for_token(self.record_key.token),
+            role: self.is_corruption_recovery().then(recovery),
             counts_local_acks: true,
             ..of_reader
         }

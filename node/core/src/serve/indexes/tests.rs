@@ -5,7 +5,7 @@ use quorate_wire::{BucketChange, IndexInfo, Response};
 
 use crate::{
     node::fixture::Fixture,
-    storage::{Table, index, json_pointer::PARSED_BYTES},
+    storage::{Table, json_pointer::PARSED_BYTES, secondary_index},
 };
 
 const DOCUMENT_BYTES: usize = 10_000;
@@ -31,7 +31,7 @@ fn define_indexes(fixture: &mut Fixture, fields: &str) {
                 .with_timeout(0),
         );
         fixture.advance_ms(1_000);
-        let reply = fixture.reply(request);
+        let reply = fixture.reply_for(request);
         assert!(matches!(reply, Some(Response::Bucket(_))), "{reply:?}");
     }
     fixture.node.shared.cluster.host_status.disk_low = false;
@@ -60,7 +60,7 @@ fn replace(fixture: &mut Fixture, term: &str) {
 fn parses_and_entries(fixture: &Fixture) -> (usize, usize) {
     (
         PARSED_BYTES.take() / DOCUMENT_BYTES,
-        fixture.table(Table::Index).len(),
+        fixture.table_contents(Table::Index).len(),
     )
 }
 
@@ -87,11 +87,11 @@ fn value_is_parsed_once_for_all_indexes() {
     assert_eq!(parses_and_entries(&fixture), (1, 8));
     replace(&mut fixture, "third");
     assert_eq!(parses_and_entries(&fixture), (0, 8), "the same value");
-    fixture.hold_disk();
+    fixture.hold_disk_completions();
     for sibling in 0..10 {
         put(&mut fixture, &sibling.to_string(), None);
     }
-    fixture.release_disk();
+    fixture.release_disk_completions();
     assert_eq!(
         parses_and_entries(&fixture),
         (10, 88),
@@ -108,10 +108,10 @@ fn cached_entries_do_not_hide_new_index() {
     replace(&mut fixture, "second");
     create_indexes(&mut fixture, "b");
     replace(&mut fixture, "second");
-    assert_eq!(fixture.table(Table::Index).len(), 2);
+    assert_eq!(fixture.table_contents(Table::Index).len(), 2);
     create_indexes(&mut fixture, "c");
     replace(&mut fixture, "third");
-    assert_eq!(fixture.table(Table::Index).len(), 3);
+    assert_eq!(fixture.table_contents(Table::Index).len(), 3);
 }
 
 #[test]
@@ -122,7 +122,10 @@ fn index_term_extraction_parses_value_once() {
     };
     let document = format!("{{{:DOCUMENT_BYTES$}}}", r#""a":"x""#);
     PARSED_BYTES.set(0);
-    assert_eq!(index::terms(&index, document.as_bytes()), [b"x"]);
+    assert_eq!(
+        secondary_index::extract_terms(&index, document.as_bytes()),
+        [b"x"]
+    );
     assert_eq!(PARSED_BYTES.take() / DOCUMENT_BYTES, 1);
 }
 
@@ -131,18 +134,19 @@ fn half_built() -> Fixture {
     let mut fixture = Fixture::new(1);
     let document = format!("{{{:DOCUMENT_BYTES$}}}", r#""a":"x","b":"y""#);
     for key in (0..100).map(|key| key.to_string()) {
-        fixture.store_raw(&key, fixture.record(&key, &document));
+        fixture.store_raw(&key, fixture.peer_record(&key, &document));
     }
     fixture.restart();
     fixture.advance_ms(5_000);
     define_indexes(&mut fixture, "a");
     for _ in 0..100 {
-        fixture.hold_disk();
+        fixture.hold_disk_completions();
         fixture.advance_ms(100);
-        fixture.node.shared.cluster.host_status.disk_low = fixture.table(Table::Index).len() > 40;
-        fixture.release_disk();
+        fixture.node.shared.cluster.host_status.disk_low =
+            fixture.table_contents(Table::Index).len() > 40;
+        fixture.release_disk_completions();
     }
-    assert!((41..90).contains(&fixture.table(Table::Index).len()));
+    assert!((41..90).contains(&fixture.table_contents(Table::Index).len()));
     fixture
 }
 
@@ -165,5 +169,5 @@ fn new_index_does_not_reuse_earlier_build_cursor() {
     define_indexes(&mut fixture, "b");
     fixture.restart();
     fixture.advance_ms(5_000);
-    assert_eq!(fixture.table(Table::Index).len(), 200);
+    assert_eq!(fixture.table_contents(Table::Index).len(), 200);
 }

@@ -10,17 +10,19 @@ use quorate_wire::{BucketOptions, Limit};
 
 use crate::{
     cluster::buckets::tests::ring_for,
-    message::fetch::{Fetch, FetchReply},
+    message::fetch_record::{Fetch, FetchReply},
 };
 use crate::{
-    effect::event::Event,
-    message::{BucketId, Message, ReplicaState, RpcId, WriteAck, gc::GcMessage},
+    effect::observability_event::Event,
+    message::{BucketId, Message, ReplicaKeyState, RpcId, WriteAck, gc::GcMessage},
     model::{
         gc_epoch::GcEpoch,
-        versions::tests::sample::{dot_allocator, put},
+        versions::tests::fixtures::{dot_allocator, put},
     },
-    node::fixture::{Fixture, node, record},
-    storage::{RecordKey, gc_epochs::slot_of, identity::incarnation_table::DirectoryVerdict},
+    node::fixture::{Fixture, node_id, record},
+    storage::{
+        RecordKey, data_dir_identity::member_incarnations::DataDirVerdict, gc_epochs::slot_of_token,
+    },
 };
 
 /// Delivers a record from another node, and returns this node's verdict, if it responds.
@@ -55,14 +57,18 @@ fn verdict(fixture: &mut Fixture) -> Option<WriteAck> {
 
 /// Delivers another node's read. Returns the record's state, whether it is marked as suspect, and
 /// whether it is a digest.
-fn fetch(fixture: &mut Fixture, key: &str, full_max: Option<u32>) -> (ReplicaState, bool, bool) {
+fn fetch(
+    fixture: &mut Fixture,
+    key: &str,
+    digest_threshold: Option<u32>,
+) -> (ReplicaKeyState, bool, bool) {
     let record_key = fixture.record_key(key);
     let fetch = Message::Fetch {
         id: RpcId(1),
         epoch: fixture.config().epoch,
         request: Fetch {
             key: record_key,
-            digest_threshold: full_max,
+            digest_threshold,
             cached_hash: None,
         },
     };
@@ -80,39 +86,43 @@ fn fetch(fixture: &mut Fixture, key: &str, full_max: Option<u32>) -> (ReplicaSta
         } => Some((state.clone(), *suspect, *digest)),
         _ => None,
     });
-    responses.into_iter().next().expect("the replica responds").1
+    responses
+        .into_iter()
+        .next()
+        .expect("the replica responds")
+        .1
 }
 
 #[test]
 fn replica_acks_only_after_disk_write() {
     let mut fixture = Fixture::new(3);
-    let key = fixture.key(true);
-    let record = fixture.record(&key, "value");
-    fixture.hold_disk();
+    let key = fixture.key_by_ownership(true);
+    let record = fixture.peer_record(&key, "value");
+    fixture.hold_disk_completions();
     assert_eq!(replicate(&mut fixture, &key, record, None), None);
     let (state, ..) = fetch(&mut fixture, &key, None);
-    assert_eq!(state, ReplicaState::Absent, "a power cut could undo it");
-    fixture.release_disk();
+    assert_eq!(state, ReplicaKeyState::Absent, "a power cut could undo it");
+    fixture.release_disk_completions();
     assert_eq!(verdict(&mut fixture), Some(WriteAck::Durable));
 }
 
 #[test]
 fn replica_rejects_record_corrupted_in_transit() {
     let mut fixture = Fixture::new(3);
-    let key = fixture.key(true);
-    let mut record = fixture.record(&key, "value").to_vec();
+    let key = fixture.key_by_ownership(true);
+    let mut record = fixture.peer_record(&key, "value").to_vec();
     *record.last_mut().unwrap() ^= 1;
     let verdict = replicate(&mut fixture, &key, record.into(), None);
     assert!(matches!(verdict, Some(WriteAck::Failed(_))));
-    assert!(fixture.stored(&key).is_none());
+    assert!(fixture.stored_record(&key).is_none());
 }
 
 #[test]
 fn replica_rejects_different_value_with_same_dot() {
     let mut fixture = Fixture::new(3);
-    let key = fixture.key(true);
-    let one = fixture.record(&key, "one");
-    let other = fixture.record(&key, "other");
+    let key = fixture.key_by_ownership(true);
+    let one = fixture.peer_record(&key, "one");
+    let other = fixture.peer_record(&key, "other");
     replicate(&mut fixture, &key, one.clone(), None);
     let verdict = replicate(&mut fixture, &key, other, None);
     assert!(matches!(verdict, Some(WriteAck::Failed(_))));
@@ -127,9 +137,9 @@ fn replica_rejects_different_value_with_same_dot() {
 
 #[test]
 fn unregistered_replica_responds_overloaded() {
-    let mut fixture = Fixture::with_verdict(3, None);
-    let key = fixture.key(true);
-    let record = fixture.record(&key, "value");
+    let mut fixture = Fixture::with_directory_verdict(3, None);
+    let key = fixture.key_by_ownership(true);
+    let record = fixture.peer_record(&key, "value");
     let verdict = replicate(&mut fixture, &key, record, None);
     assert_eq!(verdict, Some(WriteAck::Overloaded(Limit::Unregistered)));
 }
@@ -137,9 +147,9 @@ fn unregistered_replica_responds_overloaded() {
 #[test]
 fn replica_rejects_record_with_stale_gc_epoch() {
     let mut fixture = Fixture::new(3);
-    let key = fixture.key(true);
-    let record = fixture.record(&key, "collected");
-    let slot = slot_of(fixture.record_key(&key).token);
+    let key = fixture.key_by_ownership(true);
+    let record = fixture.peer_record(&key, "collected");
+    let slot = slot_of_token(fixture.record_key(&key).token);
     fixture
         .node
         .shared
@@ -152,7 +162,7 @@ fn replica_rejects_record_with_stale_gc_epoch() {
         "{verdict:?}"
     );
     assert!(
-        fixture.stored(&key).is_none(),
+        fixture.stored_record(&key).is_none(),
         "it would bring a deleted key back"
     );
     let sent_epochs = fixture.take_sent(|message| match message {
@@ -164,7 +174,7 @@ fn replica_rejects_record_with_stale_gc_epoch() {
     });
     assert_eq!(
         sent_epochs,
-        [(node(2), GcEpoch::new(5))],
+        [(node_id(2), GcEpoch::new(5))],
         "the sender reads its record again"
     );
 }
@@ -172,11 +182,11 @@ fn replica_rejects_record_with_stale_gc_epoch() {
 #[test]
 fn late_replication_does_not_resurrect_dropped_bucket() {
     let mut fixture = Fixture::new(3);
-    let key = fixture.key(true);
+    let key = fixture.key_by_ownership(true);
     let catalogue = &mut fixture.node.shared.cluster.catalogue;
     let options = BucketOptions::default();
     catalogue
-        .create(node(1), "carts", &options, &ring_for(3))
+        .create(node_id(1), "carts", &options, &ring_for(3))
         .unwrap();
     let bucket = catalogue.find("carts").unwrap().id;
     catalogue.drop_bucket("carts").unwrap();
@@ -196,24 +206,24 @@ fn late_replication_does_not_resurrect_dropped_bucket() {
 #[test]
 fn digest_omits_large_values() {
     let mut fixture = Fixture::new(3);
-    let key = fixture.key(true);
-    let record = fixture.record(&key, &"large".repeat(100));
+    let key = fixture.key_by_ownership(true);
+    let record = fixture.peer_record(&key, &"large".repeat(100));
     replicate(&mut fixture, &key, record.clone(), None);
     let (_, _, digest) = fetch(&mut fixture, &key, Some(1_000));
     assert!(!digest, "it is not that large");
     let (state, _, digest) = fetch(&mut fixture, &key, Some(100));
     assert!(digest);
-    assert_ne!(state, ReplicaState::Present(record.clone()));
+    assert_ne!(state, ReplicaKeyState::Present(record.clone()));
     let (state, ..) = fetch(&mut fixture, &key, None);
-    assert_eq!(state, ReplicaState::Present(record));
+    assert_eq!(state, ReplicaKeyState::Present(record));
 }
 
 #[test]
 fn rebuilding_replica_marks_responses_suspect() {
-    let mut fixture = Fixture::with_verdict(3, Some(DirectoryVerdict::Rejected));
-    let key = fixture.key(true);
+    let mut fixture = Fixture::with_directory_verdict(3, Some(DataDirVerdict::Rejected));
+    let key = fixture.key_by_ownership(true);
     let (state, suspect, _) = fetch(&mut fixture, &key, None);
-    assert_eq!((state, suspect), (ReplicaState::Absent, true));
+    assert_eq!((state, suspect), (ReplicaKeyState::Absent, true));
 }
 
 #[test]
@@ -222,11 +232,11 @@ fn writes_queued_behind_hung_read_do_not_starve_other_keys() {
     fixture.node.shared.cluster.limits.store_bytes_max = 8_000;
     let value = "v".repeat(600);
     let deliver = |fixture: &mut Fixture, key: &str| {
-        let record = fixture.record(key, &value);
+        let record = fixture.peer_record(key, &value);
         replicate(fixture, key, record, None)
     };
     fixture.holds_reads = true;
-    fixture.hold_disk();
+    fixture.hold_disk_completions();
     let verdicts = [(); 3].map(|()| deliver(&mut fixture, "hangs"));
     assert_eq!(
         verdicts,

@@ -2,13 +2,13 @@
 
 use quorate_wire::{Cause, ErrorBody, ErrorCode, Limit, Mode};
 
-use super::{coordinator::Coordinator, replicate::Replication};
+use super::{coordinator_state::Coordinator, replicate::Replication};
 use crate::{
     cluster::hybrid_clock, replica::Rejection, runtime::context::Cx, serve::validate::EventualWrite,
 };
 
 fn limit_error(limit: Limit) -> ErrorBody {
-    let message = hybrid_clock::explain_clock_limit(limit)
+    let message = hybrid_clock::explain_clock_rejection(limit)
         .map_or_else(|| format!("limit {limit} is reached"), Into::into);
     ErrorBody::overloaded(limit, message)
         .not_applied()
@@ -22,13 +22,19 @@ pub(super) fn unknown_outcome(
     replication: Option<&Replication>,
 ) -> ErrorBody {
     let key = &write.record_key;
-    let pending = replication.into_iter().flat_map(Replication::pending);
+    let pending = replication
+        .into_iter()
+        .flat_map(Replication::unacknowledged_nodes);
     let errors = pending.map(|(node, limit)| {
         let why = limit.map_or("no response", Limit::as_str);
-        format!("{}: {why}", cx.cluster.name(node))
+        format!("{}: {why}", cx.cluster.node_name(node))
     });
     let errors = errors.collect::<Vec<_>>().join(", ");
-    let stored_on = || replication.into_iter().flat_map(|sent| sent.acks().nodes());
+    let stored_on = || {
+        replication
+            .into_iter()
+            .flat_map(|sent| sent.acks().acknowledging_nodes())
+    };
     let count = stored_on().count();
     let w = quorum.votes_needed();
     let shortfall = if count < w {
@@ -50,18 +56,18 @@ pub(super) fn unknown_outcome(
         format!("{shortfall} ({errors}). The write may appear later")
     };
     let mut error = ErrorBody::new(ErrorCode::UnknownOutcome, message);
-    error.stored_on = cx.cluster.names(stored_on());
+    error.stored_on = cx.cluster.node_names(stored_on());
     error
 }
 
 /// Returns the error for a deadline that passed during the preliminary read.
-pub(super) fn read_timeout(coordinator: &Coordinator) -> ErrorBody {
+pub(super) fn pre_read_timeout_error(coordinator: &Coordinator) -> ErrorBody {
     let key = &coordinator.write.record_key;
     not_applied(&format!("too few replicas of key {key} responded in time"))
 }
 
 /// Returns the error for a deadline that passed while the write waited for the local disk.
-pub(super) fn local_timeout(coordinator: &Coordinator) -> ErrorBody {
+pub(super) fn local_disk_timeout_error(coordinator: &Coordinator) -> ErrorBody {
     let key = &coordinator.write.record_key;
     not_applied(&format!(
         "the request timed out before this node could process key {key}"
@@ -112,7 +118,11 @@ fn too_large_error(write: &EventualWrite, bytes: usize, bytes_max: usize) -> Err
 }
 
 /// Returns the error for a write that the local replica rejected.
-pub(super) fn rejected(cx: &Cx<'_>, write: &EventualWrite, rejection: &Rejection) -> ErrorBody {
+pub(super) fn local_rejection_error(
+    cx: &Cx<'_>,
+    write: &EventualWrite,
+    rejection: &Rejection,
+) -> ErrorBody {
     let key = &write.record_key;
     match rejection {
         Rejection::Limit(limit) => limit_error(*limit),
@@ -190,7 +200,9 @@ pub(super) fn rejected(cx: &Cx<'_>, write: &EventualWrite, rejection: &Rejection
         .not_applied()
         .with_advice("Read the key again, and use the new context")
         .with_cause(Cause::FieldsChanged),
-        Rejection::OutdatedContext => compacted_error(write).with_cause(Cause::CounterCompacted),
+        Rejection::OutdatedContext => {
+            counter_compacted_error(write).with_cause(Cause::CounterCompacted)
+        }
         Rejection::Unreadable | Rejection::StaleGcEpoch | Rejection::BaseMissing => ErrorBody::new(
             ErrorCode::Unavailable,
             format!("the coordinator's copy of key {key} is corrupt and not repaired yet"),
@@ -202,7 +214,7 @@ pub(super) fn rejected(cx: &Cx<'_>, write: &EventualWrite, rejection: &Rejection
     }
 }
 
-fn compacted_error(write: &EventualWrite) -> ErrorBody {
+fn counter_compacted_error(write: &EventualWrite) -> ErrorBody {
     let key = &write.record_key;
     let problem = format!("counter {key} was compacted since it was read");
     if write.timing.retry.is_resent() {

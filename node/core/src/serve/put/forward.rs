@@ -27,11 +27,13 @@ use crate::{
     replica::OpHandle,
     runtime::{
         context::{Cx, Origin},
-        operation::{Flow, Input, OpTags, Operation, Reply, ReplyBody, cancelled_error},
-        resend::ResendTimer,
+        operation_table::{
+            Flow, Input, Operation, OperationFlags, Reply, ReplyBody, cancelled_error,
+        },
+        resend_timer::ResendTimer,
     },
-    serve::put::timing::LATE_AFTER_MS,
-    storage::{RecordKey, gc_epochs::slot_of},
+    serve::put::timestamp_and_expiry::ASSUME_RETRY_AFTER_MS,
+    storage::{RecordKey, gc_epochs::slot_of_token},
 };
 
 /// The initial backoff after an attempt is rejected for a stale ring epoch. It doubles each time.
@@ -70,7 +72,7 @@ enum FallbackPolicy {
 
 /// The nodes that may coordinate a write.
 #[derive(Debug)]
-pub(crate) struct Coordinators {
+pub(crate) struct CoordinatorCandidates {
     record_key: RecordKey,
     owners: Vec<NodeId>,
     fallbacks: FallbackPolicy,
@@ -81,11 +83,11 @@ pub(crate) struct Coordinators {
     is_local_disk_slow: bool,
 }
 
-impl Coordinators {
+impl CoordinatorCandidates {
     /// Returns the owners of a key that is not strong, and its fallbacks if `sloppy`.
     pub(crate) fn for_eventual_key(cx: &Cx<'_>, record_key: RecordKey, sloppy: bool) -> Self {
         Self {
-            owners: cx.cluster.serving_owners(&record_key),
+            owners: cx.cluster.owners_serving_this_site(&record_key),
             record_key,
             fallbacks: if sloppy {
                 FallbackPolicy::Reachable
@@ -120,7 +122,7 @@ impl Coordinators {
     }
 
     /// Removes an owner from the possible coordinators.
-    pub(crate) fn without(mut self, node: NodeId) -> Self {
+    pub(crate) fn without_owner(mut self, node: NodeId) -> Self {
         self.owners.retain(|owner| *owner != node);
         self
     }
@@ -134,7 +136,7 @@ pub(crate) struct ForwardOp {
     origin: Origin,
     principal: Principal,
     write: WriteRequest,
-    coordinators: Coordinators,
+    coordinators: CoordinatorCandidates,
     /// The id of the next attempt. Each attempt has its own, because a node's rejection of one attempt does
     /// not prove that it did not apply another.
     next_id: RpcId,
@@ -159,7 +161,7 @@ impl ForwardOp {
         handle: OpHandle,
         origin: Origin,
         write: ClientWrite,
-        coordinators: Coordinators,
+        coordinators: CoordinatorCandidates,
         deadline: Instant,
     ) -> Self {
         let left = deadline.since(cx.now.mono);
@@ -192,7 +194,7 @@ impl ForwardOp {
             let message = "the disk of the only replica is full";
             return Err(ErrorBody::overloaded(Limit::DiskFull, message).not_applied());
         }
-        let Coordinators {
+        let CoordinatorCandidates {
             record_key, owners, ..
         } = &self.coordinators;
         Err(cx
@@ -201,14 +203,14 @@ impl ForwardOp {
     }
 
     /// Ends the calling operation, and forwards `write` in its place. The result goes to `origin`.
-    pub(crate) fn forward_instead(
+    pub(crate) fn finish_and_forward(
         cx: &mut Cx<'_>,
         origin: Origin,
         write: ClientWrite,
-        coordinators: Coordinators,
+        coordinators: CoordinatorCandidates,
         deadline: Instant,
     ) -> Flow {
-        let handle = cx.out.new_handle();
+        let handle = cx.out.new_op_handle();
         match Self::new(cx, handle, origin, write, coordinators, deadline).start(cx) {
             Ok(op) => cx.spawn(handle, op),
             Err(error) => cx.reply(origin, Response::Error(error)),
@@ -231,7 +233,7 @@ impl ForwardOp {
         self.write.retry |= !self.attempts.is_empty();
         self.write.resent |= !self.attempts.is_empty();
         let id = self.next_id;
-        self.next_id = id.next_round();
+        self.next_id = id.next_round_id();
         self.attempts.push((id, node));
         self.retry_at = cx.now.mono + self.attempt_timeout(cx, node);
         id
@@ -253,7 +255,7 @@ impl ForwardOp {
             gc_epoch: cx
                 .replica
                 .gc_epochs
-                .epoch_for_requests(slot_of(self.coordinators.record_key.token)),
+                .epoch_for_requests(slot_of_token(self.coordinators.record_key.token)),
             trace: cx.out.activity.current_span().map(Box::new),
         });
         cx.out.send(node, TrafficClass::Data, message);
@@ -282,7 +284,9 @@ impl ForwardOp {
         // Use fallbacks only after every owner was tried, and only if some owner has not responded.
         let is_unresponsive = |node: &NodeId| !self.rejected_by.contains(node);
         if self.coordinators.fallbacks == FallbackPolicy::Reachable
-            && order.iter().all(|node| self.attempts_at(*node) > 0)
+            && order
+                .iter()
+                .all(|node| self.attempt_count_at_node(*node) > 0)
             && replicas.iter().any(is_unresponsive)
         {
             order.extend(
@@ -294,7 +298,9 @@ impl ForwardOp {
         if self.coordinators.fallbacks == FallbackPolicy::ThisNode && is_eligible(&cx.cluster.me) {
             order.push(cx.cluster.me);
         }
-        order.into_iter().min_by_key(|node| self.attempts_at(*node))
+        order
+            .into_iter()
+            .min_by_key(|node| self.attempt_count_at_node(*node))
     }
 
     /// Returns the sort key that orders the owners of a strong key. Concurrent proposers make each
@@ -303,7 +309,7 @@ impl ForwardOp {
     fn proposer_rank(&self, cx: &Cx<'_>, node: NodeId) -> (bool, bool, bool, Option<usize>) {
         let last = cx.replica.last_proposer(&self.coordinators.record_key);
         let was_last =
-            last.is_some_and(|last| cx.cluster.config.directory(node) == Some(last.uuid));
+            last.is_some_and(|last| cx.cluster.config.member_data_dir_id(node) == Some(last.uuid));
         let position = self
             .coordinators
             .owners
@@ -320,7 +326,9 @@ impl ForwardOp {
     /// True if an owner of a strong key may have rejected the write because it has switched to a ring in
     /// which it is no longer an owner. This node will then soon learn the new owners.
     fn may_have_newer_ring(&self, cx: &Cx<'_>, node: NodeId) -> bool {
-        let next_owners = cx.cluster.second_ring_owners(&self.coordinators.record_key);
+        let next_owners = cx
+            .cluster
+            .extra_write_ring_owners(&self.coordinators.record_key);
         self.coordinators.is_strong
             && self.rejected_by.last() == Some(&node)
             && cx.cluster.config.phase == Phase::Moving
@@ -329,7 +337,7 @@ impl ForwardOp {
     }
 
     /// Returns how many attempts at a node may have applied the write.
-    fn attempts_at(&self, node: NodeId) -> usize {
+    fn attempt_count_at_node(&self, node: NodeId) -> usize {
         self.attempts
             .iter()
             .filter(|(_, tried)| *tried == node)
@@ -343,16 +351,16 @@ impl ForwardOp {
         let share = self.deadline.since(cx.now.mono) / ATTEMPT_TIMEOUT_DIVISOR;
         if self.coordinators.is_strong {
             // A Paxos proposer may have to wait for competing proposers, so give it more time. The
-            // minimum exceeds `LATE_AFTER_MS`: if the first request arrives after the second was sent, it is
+            // minimum exceeds `ASSUME_RETRY_AFTER_MS`: if the first request arrives after the second was sent, it is
             // then old enough to be treated as a retry.
-            let least = Duration::from_millis(LATE_AFTER_MS) * 2;
+            let least = Duration::from_millis(ASSUME_RETRY_AFTER_MS) * 2;
             // Allow for cross-site latency: a premature second proposer would compete and slow both down.
             let owners = self.coordinators.owners.iter().copied();
             let round_trip = cx.cluster.round_trip_to_remote(owners);
             let rounds = (round_trip * PROPOSER_ROUND_TRIPS).min(share * 2);
             rpc_timeout = (rpc_timeout * 2).min(share).max(least).max(rounds);
         }
-        if self.attempts_at(node) > 1 {
+        if self.attempt_count_at_node(node) > 1 {
             let turns = u32::try_from(self.attempts.len()).unwrap_or(u32::MAX);
             return rpc_timeout.saturating_mul(turns);
         }
@@ -404,7 +412,7 @@ impl ForwardOp {
     fn on_reply(&mut self, cx: &mut Cx<'_>, reply: Reply) -> Flow {
         let attempt = (reply.id, reply.from);
         if !self.attempts.contains(&attempt) {
-            return self.wait();
+            return self.wait_for_next_timeout();
         }
         match reply.body {
             ReplyBody::Message(Message::Forwarded { id, response }) => {
@@ -414,11 +422,11 @@ impl ForwardOp {
             ReplyBody::StaleEpoch => {
                 // The node did not execute the write, because by its own ring it is not a replica of the key.
                 self.attempts.retain(|tried| *tried != attempt);
-                self.retry_at = cx.now.mono + self.stale_epoch_backoff.pause();
+                self.retry_at = cx.now.mono + self.stale_epoch_backoff.current_pause();
                 self.stale_epoch_backoff.double_pause();
             }
         }
-        self.wait()
+        self.wait_for_next_timeout()
     }
 
     fn on_coordinator_response(
@@ -429,17 +437,17 @@ impl ForwardOp {
         mut response: Response,
     ) -> Flow {
         if let Response::Error(error) = &mut response {
-            compat::upgrade(error);
+            compat::infer_new_error_fields(error);
         }
         let attempt = (id, from);
         let has_time = cx.now.mono < self.coordinator_deadline;
         if self.coordinators.is_strong
-            && matches!(&response, Response::Error(error) if depends_on_value(error.code))
+            && matches!(&response, Response::Error(error) if is_value_dependent_error(error.code))
             && self.attempts.last() != Some(&attempt)
         {
             // For a strong key, only a retry stores its rejection as the operation's outcome. Ignore the
             // rejection of an earlier attempt, because a later attempt may still succeed.
-            return self.wait();
+            return self.wait_for_next_timeout();
         }
         if let Response::Error(error) = &response
             && matches!(
@@ -451,14 +459,14 @@ impl ForwardOp {
             self.rejected_by.push(from);
             if self
                 .choose_coordinator(cx)
-                .is_some_and(|next| has_time && self.attempts_at(next) == 0)
+                .is_some_and(|next| has_time && self.attempt_count_at_node(next) == 0)
             {
                 self.try_next_coordinator(cx);
-                return self.wait();
+                return self.wait_for_next_timeout();
             }
             if !self.attempts.is_empty() {
                 // Another node may have applied the write, and may still respond.
-                return self.wait();
+                return self.wait_for_next_timeout();
             }
         }
         if self.coordinators.is_strong
@@ -469,7 +477,7 @@ impl ForwardOp {
             // effect, that owner recognises it by its operation id.
             self.rejected_by.push(from);
             if has_time && self.try_next_coordinator(cx) {
-                return self.wait();
+                return self.wait_for_next_timeout();
             }
             if self.is_for_strong_read() {
                 response = Response::Error(self.unknown_outcome_error(error.clone()));
@@ -489,9 +497,9 @@ impl ForwardOp {
         if matches!(response, Response::Error(_)) && self.may_have_newer_ring(cx, from) {
             self.deferred_response = Some(response);
             self.retry_at = cx.now.mono + NEXT_RING_TIMEOUT;
-            return self.wait();
+            return self.wait_for_next_timeout();
         }
-        cx.finish(self.origin, response)
+        cx.finish_with(self.origin, response)
     }
 
     fn on_timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
@@ -499,17 +507,17 @@ impl ForwardOp {
         let has_time = now < self.coordinator_deadline;
         if let Some(response) = self.deferred_response.take() {
             if has_time && self.try_next_coordinator(cx) {
-                return self.wait();
+                return self.wait_for_next_timeout();
             }
-            return cx.finish(self.origin, response);
+            return cx.finish_with(self.origin, response);
         }
         if self.deadline <= now {
-            return cx.fail(self.origin, self.timeout_error(cx));
+            return cx.fail_with(self.origin, self.timeout_error(cx));
         }
         if self.retry_at <= now && !(has_time && self.try_next_coordinator(cx)) {
             self.retry_at = self.deadline;
         }
-        self.wait()
+        self.wait_for_next_timeout()
     }
 
     fn timeout_error(&self, cx: &Cx<'_>) -> ErrorBody {
@@ -518,14 +526,14 @@ impl ForwardOp {
             let message = format!(
                 "{} and the replicas of key {key} did not agree on the cluster configuration in \
                  time",
-                cx.cluster.name(cx.cluster.me)
+                cx.cluster.node_name(cx.cluster.me)
             );
             return ErrorBody::new(ErrorCode::Unavailable, message)
                 .not_applied()
                 .with_advice("Try again");
         }
         let tried: BTreeSet<NodeId> = self.attempts.iter().map(|(_, node)| *node).collect();
-        let names = cx.cluster.names(tried).join(", ");
+        let names = cx.cluster.node_names(tried).join(", ");
         let message = format!(
             "timed out waiting for {names} to coordinate the write to key {key}. The write may \
              have been applied"
@@ -539,18 +547,18 @@ impl ForwardOp {
             let record_key = cx
                 .cluster
                 .record_key(&bucket, &self.write.key, &self.write.sort);
-            self.coordinators.owners = cx.cluster.serving_owners(&record_key);
+            self.coordinators.owners = cx.cluster.owners_serving_this_site(&record_key);
         }
         self.stale_epoch_backoff.reset();
         if self.attempts.is_empty() || self.deferred_response.is_some() {
             self.retry_at = cx.now.mono;
         }
-        self.wait()
+        self.wait_for_next_timeout()
     }
 }
 
 /// True for the errors with which a strong write is rejected because of the key's current value.
-const fn depends_on_value(code: ErrorCode) -> bool {
+const fn is_value_dependent_error(code: ErrorCode) -> bool {
     matches!(
         code,
         ErrorCode::Conflict | ErrorCode::NotFound | ErrorCode::InvalidArgument
@@ -562,24 +570,24 @@ impl Operation for ForwardOp {
         match input {
             Input::Reply(reply) => self.on_reply(cx, reply),
             Input::Timeout => self.on_timeout(cx),
-            Input::Cancel => cx.fail(self.origin, cancelled_error()),
+            Input::Cancel => cx.fail_with(self.origin, cancelled_error()),
             Input::ConfigChanged => self.on_config_changed(cx),
-            Input::Notice(_) | Input::GcEpochRaised => self.wait(),
+            Input::Notice(_) | Input::GcEpochRaised => self.wait_for_next_timeout(),
         }
     }
 
-    fn wait(&self) -> Flow {
+    fn wait_for_next_timeout(&self) -> Flow {
         Flow::WaitUntil(self.retry_at.min(self.deadline))
     }
 
-    fn tags(&self) -> OpTags {
+    fn operation_flags(&self) -> OperationFlags {
         // A write cannot be cancelled, since a coordinator may have applied it.
         if self.is_for_strong_read() {
-            return OpTags::cancellable(self.origin);
+            return OperationFlags::cancellable_by(self.origin);
         }
-        OpTags {
+        OperationFlags {
             is_forwarded: self.coordinators.fallbacks == FallbackPolicy::ThisNode,
-            ..OpTags::default()
+            ..OperationFlags::default()
         }
     }
 }
@@ -597,8 +605,13 @@ pub(crate) struct ForwardDedup {
 
 impl ForwardDedup {
     /// True if this message has not arrived before.
-    pub(crate) fn is_new(&mut self, from: NodeId, id: RpcId, budget: Duration) -> bool {
-        let forward = (from, id, budget);
+    pub(crate) fn is_first_delivery(
+        &mut self,
+        from: NodeId,
+        id: RpcId,
+        time_left: Duration,
+    ) -> bool {
+        let forward = (from, id, time_left);
         if !self.seen_ids.insert(forward) {
             return false;
         }

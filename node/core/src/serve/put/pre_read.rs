@@ -11,7 +11,7 @@ mod tests;
 
 use std::time::Duration;
 
-use super::coordinator::{Coordinator, CoordinatorRole};
+use super::coordinator_state::{Coordinator, CoordinatorRole};
 use crate::model::{
     quorum::Threshold,
     versions::{
@@ -48,12 +48,12 @@ pub(super) struct ReadPlan {
 pub(super) fn plan_pre_read(coordinator: &Coordinator) -> PreRead {
     let Coordinator { write, quorum, .. } = coordinator;
     let bucket = &write.bucket.info;
-    let first_read = write.effect.rules().pre_read;
+    let rule = write.effect.rules().pre_read;
     let is_conditional = write.precondition != Precondition::None;
     let is_fallback = matches!(coordinator.role, CoordinatorRole::FallbackFor(_));
-    let (mode_requires_read, mode_uses_value) = match first_read {
+    let (mode_requires_read, mode_uses_value) = match rule {
         PreReadRule::No => (false, false),
-        PreReadRule::IfStrictMajority => (!write.sloppy && quorum.overlaps_itself(), false),
+        PreReadRule::IfStrictMajority => (!write.sloppy && quorum.any_two_quorums_overlap(), false),
         // If R > W, a required read would make the write less available than a put.
         PreReadRule::LikeGet { is_removal: false } => (bucket.r <= write.w && !write.sloppy, true),
         PreReadRule::LikeGet { is_removal: true } => (bucket.r <= write.w || is_fallback, true),
@@ -61,15 +61,15 @@ pub(super) fn plan_pre_read(coordinator: &Coordinator) -> PreRead {
     };
     let is_required = is_conditional || mode_requires_read;
     let uses_value = is_conditional || mode_uses_value;
-    if !(is_required || uses_value || write.timing.retry.is_possible() || coordinator.needs_read) {
+    if !(is_required || uses_value || write.timing.retry.may_be_retry() || coordinator.needs_read) {
         return PreRead::Skip;
     }
-    let threshold = if let PreReadRule::LikeGet { is_removal } = first_read
+    let threshold = if let PreReadRule::LikeGet { is_removal } = rule
         && !is_conditional
     {
-        Threshold::read(bucket, None, Some(is_removal.into()))
+        Threshold::for_read(bucket, None, Some(is_removal.into()))
     } else {
-        write.threshold.overlapping()
+        write.threshold.overlapping_read_threshold()
     };
     let plan = ReadPlan {
         threshold,

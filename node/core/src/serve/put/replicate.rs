@@ -1,7 +1,7 @@
 //! The last phase of a write: sends a record to its replicas until W nodes have acknowledged it.
 //!
 //! Replication knows only the encoded record and its [`Quorum`], so it is the same for every bucket mode.
-//! `acks` counts the acknowledgements, `fallback` replaces unavailable replicas, and `routes` deals with
+//! `acks` counts the acknowledgements, `fallback` replaces unavailable replicas, and `site_routing` deals with
 //! sites and zones. Replicas receive the record in `serve::peer_requests::merge_from_peer`, and fallbacks in
 //! `maintain::hints::receive::store_hint`. Their responses arrive in `on_reply`.
 //!
@@ -11,7 +11,7 @@
 
 mod acks;
 mod fallback;
-mod routes;
+mod site_routing;
 
 use std::time::Duration;
 
@@ -22,15 +22,15 @@ use quorate_ring::NodeId;
 use quorate_wire::Limit;
 
 use self::acks::Ack;
-pub(super) use self::{acks::Acks, routes::Routes};
+pub(super) use self::{acks::Acks, site_routing::Routes};
 use crate::{
-    effect::notice::MissingBase,
+    effect::internal_message::MissingDeltaBase,
     message::{Message, WriteAck},
     model::quorum::Quorum,
     runtime::{
         context::Cx,
-        operation::{Reply, ReplyBody},
-        resend::ResendTimer,
+        operation_table::{Reply, ReplyBody},
+        resend_timer::ResendTimer,
     },
     serve::peer_requests::repair_lagging,
 };
@@ -86,7 +86,7 @@ impl Replication {
     /// Sends the record, or its `delta` if there is one, to every replica that has not stored it yet.
     pub(super) fn replicate(&mut self, cx: &mut Cx<'_>, delta: Option<&Bytes>) {
         let mut replicas = self.routes.replicas(cx.cluster, &self.quorum);
-        replicas.retain(|node| *node != cx.cluster.me && !self.acks.has_replica(*node));
+        replicas.retain(|node| *node != cx.cluster.me && !self.acks.has_replica_ack(*node));
         for &node in &replicas {
             if self.quorum.has_voter(node) {
                 self.await_ack(cx, node);
@@ -101,7 +101,7 @@ impl Replication {
             }
         }
         for (_, replicas) in remote {
-            self.routes.relay(cx, replicas, delta);
+            self.routes.relay_to_remote_site(cx, replicas, delta);
         }
     }
 
@@ -134,7 +134,7 @@ impl Replication {
             }
             WriteAck::Overloaded(limit) => {
                 if let Some(copy) = self.pending.get_mut(&from) {
-                    copy.fallback_at.take_if(|_| is_overload(limit));
+                    copy.fallback_at.take_if(|_| is_transient_rejection(limit));
                     copy.limit = Some(limit);
                     copy.resend
                         .set_due(cx.now.mono + copy.rejection_backoff.double_pause());
@@ -158,7 +158,7 @@ impl Replication {
 
     /// Returns whether the write can be acknowledged. Starts or ends the wait for another zone.
     pub(super) fn check_complete(&mut self, cx: &Cx<'_>) -> bool {
-        if !self.acks.satisfy(&self.quorum) {
+        if !self.acks.satisfy_quorum(&self.quorum) {
             self.zone_deadline = None;
             return false;
         }
@@ -233,10 +233,10 @@ impl Replication {
     }
 
     /// Sends the whole record, or a `newer` one, to a replica that could not apply the delta.
-    pub(super) fn on_missing_base(
+    pub(super) fn on_missing_delta_base(
         &mut self,
         cx: &mut Cx<'_>,
-        missing: &MissingBase,
+        missing: &MissingDeltaBase,
         newer: Option<&Bytes>,
     ) {
         if missing.id != self.routes.rpc {
@@ -250,11 +250,11 @@ impl Replication {
     }
 
     /// Sends the record to the new replicas after a ring change.
-    pub(super) fn change_quorum(&mut self, cx: &mut Cx<'_>, quorum: Quorum) {
+    pub(super) fn retarget_after_ring_change(&mut self, cx: &mut Cx<'_>, quorum: Quorum) {
         let me = cx.cluster.me;
         // A node that is being rebuilt may have lost what it acknowledged, and a former replica may hand
         // off and delete its copy at any time.
-        let is_intact = |node| node == me || !cx.cluster.config.is_suspended(node);
+        let is_intact = |node| node == me || !cx.cluster.config.is_suspended_for_rebuild(node);
         self.acks.retain(|node, ack| match ack {
             Ack::Replica { .. } => is_intact(node) && quorum.has_voter(node),
             Ack::Hint { owner } => is_intact(node) && quorum.accepts_fallback(node, owner),
@@ -264,7 +264,7 @@ impl Replication {
             (node == me || self.acks.has_hint_on(node)) && quorum.accepts_fallback(node, owner)
         });
         self.quorum = quorum;
-        self.routes.rpc = self.routes.rpc.next_round();
+        self.routes.rpc = self.routes.rpc.next_round_id();
         self.pending.clear();
         self.replicate(cx, None);
     }
@@ -278,13 +278,13 @@ impl Replication {
     }
 
     /// Returns the nodes that have yet to acknowledge, each with the reason for its last rejection.
-    pub(super) fn pending(&self) -> impl Iterator<Item = (NodeId, Option<Limit>)> {
+    pub(super) fn unacknowledged_nodes(&self) -> impl Iterator<Item = (NodeId, Option<Limit>)> {
         self.pending.iter().map(|(node, copy)| (*node, copy.limit))
     }
 }
 
 /// Whether a rejection is transient, so that a fallback would only add load. A full disk is persistent, and a
 /// new data directory stays unregistered for the duration of a network partition.
-const fn is_overload(limit: Limit) -> bool {
+const fn is_transient_rejection(limit: Limit) -> bool {
     !matches!(limit, Limit::DiskFull | Limit::Unregistered)
 }

@@ -5,15 +5,15 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate_wire::WriteReply;
 
-use super::{coordinator::Coordinator, replicate::Acks};
+use super::{coordinator_state::Coordinator, replicate::Acks};
 use crate::{
-    effect::event::Event,
+    effect::observability_event::Event,
     model::versions::{
         Dot, HlcTimestamp, NewActorRule, OpId, VersionSet, counter::AckState, mode::WriteEffect,
     },
     replica::StoredRecord,
     runtime::context::Cx,
-    serve::{to_full_version, validate::EventualWrite},
+    serve::{to_version_with_conflicts, validate::EventualWrite},
 };
 
 /// The result of applying a write to the local record.
@@ -44,7 +44,7 @@ impl AppliedWrite {
                 dot,
                 op: write.op,
                 timestamp: new_version_timestamp(write, dot, version_set),
-                window_end: version_set.rules().window_end(dot),
+                window_end: version_set.rules().increment_expiry(dot),
                 rule,
             });
         }
@@ -78,22 +78,24 @@ impl AppliedWrite {
         let expired_ms = if self.dot.is_some() { 0 } else { now_ms };
         let version_set = self.stored.record.version_set.visible_at(expired_ms);
         let context = version_set.context_at(now_ms);
-        let siblings = version_set.visible_to_writer(write.op, self.dot, now_ms);
+        let siblings = version_set.versions_for_write_response(write.op, self.dot, now_ms);
         // Do not echo the values of a restore, which may be very large.
         let siblings = siblings.filter(|_| !matches!(write.effect, WriteEffect::Restore(_)));
-        let primaries = quorum.primary_votes(|node| acks.has_replica(node));
+        let primaries = quorum.primary_votes(|node| acks.has_replica_ack(node));
         let number = version_set.rules().numeric_value().or(self.changes);
         WriteReply {
             context: cluster
                 .context_key
-                .seal(cluster.id, &write.record_key, &context),
+                .encode_with_mac(cluster.id, &write.record_key, &context),
             siblings: siblings
-                .map(|(dot, s)| to_full_version(&version_set, dot, s, Some(dot) != self.dot))
+                .map(|(dot, s)| {
+                    to_version_with_conflicts(&version_set, dot, s, Some(dot) != self.dot)
+                })
                 .collect(),
-            durable_on: cluster.names(acks.durable_nodes()),
-            stored_on: cluster.names(acks.nodes()),
+            durable_on: cluster.node_names(acks.durable_nodes()),
+            stored_on: cluster.node_names(acks.acknowledging_nodes()),
             primaries: u8::try_from(primaries).unwrap_or(u8::MAX),
-            hinted: u8::try_from(acks.hints().count()).unwrap_or(u8::MAX),
+            hinted: u8::try_from(acks.hint_holders().count()).unwrap_or(u8::MAX),
             op_id: Bytes::copy_from_slice(&write.op.id.to_be_bytes()),
             time_ms: now_ms,
             version: None,
@@ -110,12 +112,12 @@ impl AppliedWrite {
 
     fn record_outcome(&self, cx: &mut Cx<'_>, outcome: AckState) {
         if let Some(dot) = self.dot {
-            cx.replica.counters.record_outcome(dot, outcome);
+            cx.replica.counters.record_ack_state(dot, outcome);
         }
     }
 
     /// Whether a later local record still includes the write. GC or quarantine may have removed it.
-    pub(super) fn is_included_in(&self, later: &StoredRecord) -> bool {
+    pub(super) fn is_included_in_record(&self, later: &StoredRecord) -> bool {
         let later = &later.record.version_set;
         let before = self.stored.record.version_set.version_vector();
         match self.dot {
@@ -134,7 +136,7 @@ fn new_version_timestamp(
     let own = version_set.siblings().find(|(other, _)| *other == dot);
     let issued = version_set
         .timestamp()
-        .map(|_| HlcTimestamp::at_ms(write.timing.issued_ms));
+        .map(|_| HlcTimestamp::from_unix_ms(write.timing.issued_ms));
     own.map_or_else(
         || issued.max(write.context.timestamp.map(HlcTimestamp::next)),
         |_| version_set.timestamp(),

@@ -4,10 +4,10 @@
 use quorate_ring::NodeId;
 
 use crate::{
-    effect::event::Event,
+    effect::observability_event::Event,
     message::{
         Message, RpcId, TrafficClass,
-        strong::{StrongRequest, StrongVote},
+        strong_paxos::{StrongRequest, StrongVote},
     },
     model::{gc_epoch::GcEpoch, versions::strong::Round},
     replica::{AcceptorVote, Caller, Job, JobResult, PaxosResult, Rejection},
@@ -23,7 +23,7 @@ pub(crate) fn on_paxos_request(cx: &mut Cx<'_>, from: NodeId, id: RpcId, request
             key,
             record,
             gc_epoch,
-        } => match format::decode_with_base(&key, &record) {
+        } => match format::decode_record_or_delta(&key, &record) {
             Ok((decoded, base)) => {
                 let round = decoded.version_set.ballot().map(|ballot| ballot.round);
                 let job = Job::Accept(decoded.version_set, base, gc_epoch);
@@ -33,15 +33,17 @@ pub(crate) fn on_paxos_request(cx: &mut Cx<'_>, from: NodeId, id: RpcId, request
         },
     };
 
-    let Some(round) = round.filter(|_| cx.may_vote(&record_key)) else {
+    let Some(round) = round.filter(|_| cx.may_vote_in_paxos(&record_key)) else {
         return;
     };
     if !cx.is_paxos_round_valid(&record_key, round) {
         // A ring change has ended the proposer's Paxos round.
-        let first = Round::first(GcEpoch::first_in(cx.cluster.ring.epoch()).get());
+        let first = Round::lowest_with_sequence(
+            GcEpoch::first_in_ring_epoch(cx.cluster.ring.epoch()).get(),
+        );
         return send_vote(cx, from, id, AcceptorVote::Rejected(first), &record_key);
     }
-    cx.submit_for(Caller::Proposer(from, id), &record_key, job);
+    cx.submit_job_for(Caller::Proposer(from, id), &record_key, job);
 }
 
 /// Sends this replica's vote to the proposer, once the vote is on disk.
@@ -53,7 +55,7 @@ pub(crate) fn on_vote_stored(
     done: JobResult,
 ) {
     match done {
-        JobResult::Strong(PaxosResult::Voted(voted)) if cx.may_vote(record_key) => {
+        JobResult::Strong(PaxosResult::Voted(voted)) if cx.may_vote_in_paxos(record_key) => {
             send_vote(cx, to, id, voted, record_key);
         }
         JobResult::Rejected(Rejection::StaleGcEpoch) => cx.send_gc_epoch(to, record_key.token),

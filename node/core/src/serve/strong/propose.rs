@@ -20,10 +20,10 @@ use super::{paxos_quorum, report_paxos_step, resend_timer, sign_context, to_get_
 use crate::{
     cluster::hybrid_clock,
     effect::{
-        event::{Event, PaxosStep},
-        notice::{MissingBase, Notice},
+        internal_message::{MissingDeltaBase, OperationNotice},
+        observability_event::{Event, PaxosStep},
     },
-    message::strong::{StrongRequest, StrongVote},
+    message::strong_paxos::{StrongRequest, StrongVote},
     model::{
         gc_epoch::GcEpoch,
         indexed_queue::IndexedQueue,
@@ -33,7 +33,7 @@ use crate::{
             VersionSet,
             strong::{
                 Ballot, OpOutcome, OpRejection, Round,
-                apply::{Condition, DedupProof, OpResult, StrongCommand, ballot_hashes},
+                apply::{Condition, NotARetryProof, OpResult, StrongCommand, ballot_hashes},
             },
         },
     },
@@ -42,8 +42,10 @@ use crate::{
     },
     runtime::{
         context::{Cx, Origin},
-        operation::{ExclusiveRole, Flow, GcSlots, Input, OpTags, Operation, Reply},
-        resend::ResendTimer,
+        operation_table::{
+            ExclusiveKeyRole, Flow, GcEpochSlots, Input, Operation, OperationFlags, Reply,
+        },
+        resend_timer::ResendTimer,
         scatter_gather::Gather,
     },
     serve::{peer_requests::repair_lagging, to_client_version},
@@ -78,9 +80,9 @@ impl PendingWrite {
 
     /// Notes the operation ids that the record held when this write arrived. Ids are evicted oldest first, so
     /// while one of these remains, the absence of this write's id proves that it was not applied.
-    fn record_preceding_ops(&mut self, known: &Arc<[u64]>) {
-        if self.command.dedup_proof == DedupProof::StateUnchanged {
-            self.command.dedup_proof = DedupProof::OpsAtArrival(Arc::clone(known));
+    fn record_op_ids_at_arrival(&mut self, known: &Arc<[u64]>) {
+        if self.command.dedup_proof == NotARetryProof::StateUnchanged {
+            self.command.dedup_proof = NotARetryProof::OpsAtArrival(Arc::clone(known));
         }
     }
 }
@@ -185,7 +187,7 @@ impl ProposeOp {
     /// Adds a write to the next proposal.
     pub(crate) fn enqueue_write(&mut self, mut write: PendingWrite) {
         if let Some(known) = &self.recent_ops {
-            write.record_preceding_ops(known);
+            write.record_op_ids_at_arrival(known);
         }
         self.waiting.push_back(write.deadline, write);
     }
@@ -218,8 +220,8 @@ impl ProposeOp {
         let deadlines = writes.iter().map(|write| write.deadline);
         let until = deadlines.fold(cx.now.mono + cx.limits.timeout_max, Instant::min);
         self.phase = ProposalPhase::Applying { writes, until };
-        self.votes.restart();
-        cx.submit(
+        self.votes.begin_next_round();
+        cx.submit_job(
             self.handle,
             &self.record_key,
             Job::Propose(Box::new(proposal)),
@@ -236,19 +238,19 @@ impl ProposeOp {
         let newest = VersionSet::new();
         self.begin_phase(cx, ProposalPhase::Preparing { round, newest });
         report_paxos_step(cx, PaxosStep::Prepared);
-        cx.submit(self.handle, &self.record_key, Job::Promise(round));
+        cx.submit_job(self.handle, &self.record_key, Job::Promise(round));
         let me = cx.cluster.me;
         let others = self.quorum.owners().iter().filter(|node| **node != me);
         let key = self.record_key.clone();
         self.votes
             .call_all(cx, others.copied(), &StrongRequest::Prepare { key, round });
-        self.wait()
+        self.wait_for_next_timeout()
     }
 
     /// Begins a Paxos phase, in which no earlier vote counts.
     fn begin_phase(&mut self, cx: &Cx<'_>, phase: ProposalPhase) {
         self.phase = phase;
-        self.votes.restart();
+        self.votes.begin_next_round();
         self.votes
             .set_timer(cx, resend_timer(cx, self.quorum.voters()));
     }
@@ -278,20 +280,20 @@ impl ProposeOp {
     fn record_vote(&mut self, cx: &mut Cx<'_>, from: NodeId, voted: &AcceptorVote) -> Flow {
         match (&mut self.phase, voted) {
             (ProposalPhase::Preparing { newest, .. }, AcceptorVote::Promised(stored)) => {
-                self.votes.record(from, Vote::Granted);
+                self.votes.record_response(from, Vote::Granted);
                 newest.merge(&stored.record.version_set).ok();
             }
             (ProposalPhase::Accepting { ballot, .. }, AcceptorVote::Accepted(theirs))
                 if theirs.round == ballot.round && *ballot <= *theirs =>
             {
-                self.votes.record(from, Vote::Granted);
+                self.votes.record_response(from, Vote::Granted);
             }
             (
                 ProposalPhase::Preparing { .. } | ProposalPhase::Accepting { .. },
                 AcceptorVote::Rejected(promised),
             ) => {
                 self.highest_rival_round = self.highest_rival_round.max(Some(*promised));
-                self.votes.record(from, Vote::Rejected);
+                self.votes.record_response(from, Vote::Rejected);
             }
             _ => {}
         }
@@ -328,7 +330,7 @@ impl ProposeOp {
             }
             ProposalPhase::Applying { .. } | ProposalPhase::Backoff { .. } => {}
         }
-        self.wait()
+        self.wait_for_next_timeout()
     }
 
     /// Responds to the writes of a state that a quorum has accepted, and proposes the waiting writes.
@@ -361,24 +363,24 @@ impl ProposeOp {
             return Flow::Finished;
         }
         self.apply_waiting_writes(cx, None);
-        self.wait()
+        self.wait_for_next_timeout()
     }
 
     /// Abandons the current Paxos round. Its writes are proposed again after a random pause.
     fn start_backoff(&mut self, cx: &mut Cx<'_>) -> Flow {
         report_paxos_step(cx, PaxosStep::Preempted);
-        self.requeue();
+        self.requeue_proposed_writes();
         // The competing proposer needs a round trip to finish. A shorter pause would make both fail.
         let round_trip = cx.cluster.round_trip_to_remote(self.quorum.voters());
         let until =
             cx.now.mono + round_trip + cx.jitter(self.backoff.double_pause() + 2 * round_trip);
         self.phase = ProposalPhase::Backoff { until };
-        self.wait()
+        self.wait_for_next_timeout()
     }
 
     /// Puts the writes of the current proposal back in front of the waiting ones.
-    fn requeue(&mut self) {
-        self.votes.restart();
+    fn requeue_proposed_writes(&mut self) {
+        self.votes.begin_next_round();
         let phase = std::mem::replace(&mut self.phase, ProposalPhase::IDLE);
         let writes = match phase {
             ProposalPhase::Applying { writes, .. } => writes,
@@ -424,7 +426,7 @@ impl ProposeOp {
         let key = &self.record_key;
         let granted = self.owners_with_vote(Vote::Granted);
         let unresponsive = self.quorum.missing_voters(|node| granted.contains(&node));
-        let unresponsive = cx.cluster.names(unresponsive).join(", ");
+        let unresponsive = cx.cluster.node_names(unresponsive).join(", ");
         if sent {
             let message = format!(
                 "a majority of the replicas of key {key} did not acknowledge the write in time \
@@ -498,8 +500,8 @@ impl ProposeOp {
             siblings: live
                 .map(|(dot, s)| to_client_version(dot, s, false))
                 .collect(),
-            durable_on: cx.cluster.names(accepted.iter().copied()),
-            stored_on: cx.cluster.names(accepted.iter().copied()),
+            durable_on: cx.cluster.node_names(accepted.iter().copied()),
+            stored_on: cx.cluster.node_names(accepted.iter().copied()),
             primaries: u8::try_from(accepted.len()).unwrap_or(u8::MAX),
             hinted: 0,
             op_id: Bytes::copy_from_slice(&command.op.id.to_be_bytes()),
@@ -512,19 +514,19 @@ impl ProposeOp {
     }
 
     fn on_vote(&mut self, cx: &mut Cx<'_>, reply: Reply) -> Flow {
-        let Some((from, vote)) = self.votes.accept(cx, reply) else {
-            return self.wait();
+        let Some((from, vote)) = self.votes.accept_reply(cx, reply) else {
+            return self.wait_for_next_timeout();
         };
         let voted = match vote {
             StrongVote::Promised { record, gc_epoch } => {
                 if !cx.check_gc_epoch(from, self.record_key.token, gc_epoch) {
-                    return self.wait();
+                    return self.wait_for_next_timeout();
                 }
                 match format::decode(&self.record_key, &record) {
                     Ok(decoded) => {
                         AcceptorVote::Promised(Arc::new(StoredRecord::new(decoded, record)))
                     }
-                    Err(_) => return self.wait(),
+                    Err(_) => return self.wait_for_next_timeout(),
                 }
             }
             StrongVote::Accepted { round, n } => AcceptorVote::Accepted(Ballot { round, n }),
@@ -533,13 +535,13 @@ impl ProposeOp {
         self.record_vote(cx, from, &voted)
     }
 
-    fn on_missing_base(&self, cx: &mut Cx<'_>, missing: &MissingBase) -> Flow {
+    fn on_missing_delta_base(&self, cx: &mut Cx<'_>, missing: &MissingDeltaBase) -> Flow {
         if self.votes.is_current_rpc(missing.id) {
             self.votes.resend_to(cx, missing.replica);
         } else {
             repair_lagging(cx, &self.record_key, missing);
         }
-        self.wait()
+        self.wait_for_next_timeout()
     }
 
     /// Handles the result of a job of the local replica.
@@ -549,23 +551,23 @@ impl ProposeOp {
             JobResult::Strong(PaxosResult::Proposed {
                 stored,
                 delta,
-                results: responses,
+                results,
                 ballot_hashes: known,
             }) => {
                 let ProposalPhase::Applying { writes, .. } = &mut self.phase else {
-                    return self.wait();
+                    return self.wait_for_next_timeout();
                 };
                 let mut writes = std::mem::take(writes);
                 for write in writes.iter_mut().chain(self.waiting.iter_mut()) {
-                    write.record_preceding_ops(&known);
+                    write.record_op_ids_at_arrival(&known);
                 }
                 self.recent_ops = Some(known);
-                let with_results = writes.into_iter().zip(responses);
+                let with_results = writes.into_iter().zip(results);
                 let writes = with_results
                     .map(|(write, result)| (write.deadline, (write, result)))
                     .collect();
                 let Some(ballot) = stored.record.version_set.ballot() else {
-                    return self.wait();
+                    return self.wait_for_next_timeout();
                 };
                 let state = stored.bytes.clone();
                 let phase = ProposalPhase::Accepting {
@@ -575,15 +577,15 @@ impl ProposeOp {
                 };
                 self.begin_phase(cx, phase);
                 self.send_accepts(cx, &state, delta.as_ref());
-                self.wait()
+                self.wait_for_next_timeout()
             }
             JobResult::Strong(PaxosResult::NeedsPrepare {
                 highest_round: above,
                 ballot_hashes: known,
             }) => {
-                self.requeue();
+                self.requeue_proposed_writes();
                 for write in self.waiting.iter_mut() {
-                    write.record_preceding_ops(&known);
+                    write.record_op_ids_at_arrival(&known);
                 }
                 self.recent_ops = Some(known);
                 if self.has_remote_promises {
@@ -604,22 +606,22 @@ impl ProposeOp {
                     (AcceptorVote::Accepted(_) | AcceptorVote::Rejected(_), _) => true,
                     (AcceptorVote::Promised(_), _) => false,
                 };
-                if is_current && cx.may_vote(&self.record_key) {
+                if is_current && cx.may_vote_in_paxos(&self.record_key) {
                     return self.record_vote(cx, me, &voted);
                 }
-                self.wait()
+                self.wait_for_next_timeout()
             }
             // Tombstones were purged after the promises were given, so the promised states may
             // be outdated.
             JobResult::Rejected(Rejection::StaleGcEpoch) => {
-                self.requeue();
+                self.requeue_proposed_writes();
                 self.propose_next_or_finish(cx)
             }
             JobResult::Rejected(rejection) => self.on_local_rejection(cx, &rejection),
             JobResult::Read(_)
             | JobResult::Coordinated { .. }
             | JobResult::Stored { .. }
-            | JobResult::GcStarted(_) => self.wait(),
+            | JobResult::GcStarted(_) => self.wait_for_next_timeout(),
         }
     }
 
@@ -632,7 +634,7 @@ impl ProposeOp {
             *until = now + BACKOFF_MAX;
             if cx.replica.cancel_queued_jobs(&self.record_key, self.handle) {
                 // The disk read missed the earliest deadline. Requeue, so the other writes are retried.
-                self.requeue();
+                self.requeue_proposed_writes();
             }
         }
         self.fail_overdue_writes(cx);
@@ -641,7 +643,7 @@ impl ProposeOp {
         {
             return self.propose_next_or_finish(cx);
         }
-        if self.wait() != Flow::Finished && self.votes.back_off_if_due(cx) {
+        if self.wait_for_next_timeout() != Flow::Finished && self.votes.back_off_if_due(cx) {
             if !self.owners_with_vote(Vote::Rejected).is_empty() {
                 // An owner has rejected this Paxos round, and those that could still complete a quorum have
                 // not responded.
@@ -649,7 +651,7 @@ impl ProposeOp {
             }
             self.votes.resend(cx);
         }
-        self.wait()
+        self.wait_for_next_timeout()
     }
 
     /// Starts over, because a ring change may have ended the Paxos round, or GC has outdated its state.
@@ -658,32 +660,32 @@ impl ProposeOp {
         if matches!(self.phase, ProposalPhase::Applying { .. }) {
             // The local replica is still applying the writes, so wait for its result. If the Paxos
             // round has ended meanwhile, the acceptors will reject that result.
-            return self.wait();
+            return self.wait_for_next_timeout();
         }
-        self.requeue();
-        if self.quorum.owners().contains(&cx.cluster.me) && cx.may_vote(&self.record_key) {
+        self.requeue_proposed_writes();
+        if self.quorum.owners().contains(&cx.cluster.me) && cx.may_vote_in_paxos(&self.record_key) {
             return self.propose_next_or_finish(cx);
         }
-        self.fail_over(cx, "this node is no longer a replica of the key")
+        self.fail_over_to_other_owner(cx, "this node is no longer a replica of the key")
     }
 
     /// Fails all writes, because the local replica has rejected the Paxos job.
     fn on_local_rejection(&mut self, cx: &mut Cx<'_>, rejection: &Rejection) -> Flow {
-        self.requeue();
-        let name = rejection.name();
+        self.requeue_proposed_writes();
+        let name = rejection.wire_name();
         let why = if let Rejection::Limit(limit) = rejection {
             cx.out.event(Event::Rejected { limit: *limit });
-            hybrid_clock::explain_clock_limit(*limit)
+            hybrid_clock::explain_clock_rejection(*limit)
         } else {
             None
         };
-        self.fail_over(cx, why.unwrap_or(&name))
+        self.fail_over_to_other_owner(cx, why.unwrap_or(&name))
     }
 
     /// Fails the waiting writes, with an error that makes the nodes which forwarded them ask another owner.
-    fn fail_over(&mut self, cx: &mut Cx<'_>, why: &str) -> Flow {
+    fn fail_over_to_other_owner(&mut self, cx: &mut Cx<'_>, why: &str) -> Flow {
         for write in self.waiting.drain() {
-            let name = cx.cluster.name(cx.cluster.me);
+            let name = cx.cluster.node_name(cx.cluster.me);
             let error = if write.was_proposed {
                 let key = &self.record_key;
                 let message = format!(
@@ -757,15 +759,17 @@ impl Operation for ProposeOp {
     fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
         match input {
             Input::Reply(reply) => self.on_vote(cx, reply),
-            Input::Notice(Notice::JobDone(done)) => self.on_local_result(cx, done),
-            Input::Notice(Notice::MissingBase(missing)) => self.on_missing_base(cx, &missing),
-            Input::Notice(_) | Input::Cancel => self.wait(),
+            Input::Notice(OperationNotice::JobDone(done)) => self.on_local_result(cx, done),
+            Input::Notice(OperationNotice::MissingBase(missing)) => {
+                self.on_missing_delta_base(cx, &missing)
+            }
+            Input::Notice(_) | Input::Cancel => self.wait_for_next_timeout(),
             Input::Timeout => self.on_timeout(cx),
             Input::ConfigChanged | Input::GcEpochRaised => self.restart(cx),
         }
     }
 
-    fn wait(&self) -> Flow {
+    fn wait_for_next_timeout(&self) -> Flow {
         let waiting = self.waiting.min_key().into_iter();
         let deadline = match &self.phase {
             ProposalPhase::Applying { until, .. } | ProposalPhase::Backoff { until } => {
@@ -775,15 +779,17 @@ impl Operation for ProposeOp {
             ProposalPhase::Accepting { writes, .. } => waiting.chain(writes.min_key()).min(),
         };
         // A proposer without writes has nothing to wait for.
-        deadline.map_or(Flow::Finished, |deadline| self.votes.wait(deadline))
+        deadline.map_or(Flow::Finished, |deadline| {
+            self.votes.wait_for_next_timeout(deadline)
+        })
     }
 
-    fn tags(&self) -> OpTags {
-        OpTags {
-            gc_slots: GcSlots::of(self.record_key.token),
-            role: Some(ExclusiveRole::Proposer(self.record_key.clone())),
+    fn operation_flags(&self) -> OperationFlags {
+        OperationFlags {
+            gc_slots: GcEpochSlots::for_token(self.record_key.token),
+            role: Some(ExclusiveKeyRole::Proposer(self.record_key.clone())),
             is_forwarded: true,
-            ..OpTags::default()
+            ..OperationFlags::default()
         }
     }
 }

@@ -13,14 +13,14 @@ use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 use quorate_wire::{ErrorBody, ErrorCode, Response, UpdateKind};
 
-use super::{internal_write, paxos_quorum, report_paxos_step, to_get_reply};
+use super::{paxos_quorum, report_paxos_step, reproposal_request, to_get_reply};
 use crate::{
     cluster::buckets::Bucket,
-    effect::{event::PaxosStep, notice::Notice},
+    effect::{internal_message::OperationNotice, observability_event::PaxosStep},
     message::{
-        ReplicaState,
-        fetch::Fetch,
-        strong::{StrongRequest, StrongVote},
+        ReplicaKeyState,
+        fetch_record::Fetch,
+        strong_paxos::{StrongRequest, StrongVote},
     },
     model::{
         gc_epoch::GcEpoch,
@@ -30,16 +30,18 @@ use crate::{
     replica::{Job, JobResult, LocalRecord, OpHandle, StoredRecord},
     runtime::{
         context::{Cx, Origin},
-        operation::{Flow, GcSlots, Input, OpTags, Operation, Reply, cancelled_error},
-        resend::ResendTimer,
+        operation_table::{
+            Flow, GcEpochSlots, Input, Operation, OperationFlags, Reply, cancelled_error,
+        },
+        resend_timer::ResendTimer,
         scatter_gather::Gather,
     },
     serve::{
-        get::quorum_read::feed_digest,
+        get::quorum_read::feed_dedup_digest,
         latency_probe::probe_slow_replica,
-        put::forward::{Coordinators, ForwardOp},
+        put::forward::{CoordinatorCandidates, ForwardOp},
     },
-    storage::{RecordKey, format, gap::CORRUPTION_ADVICE},
+    storage::{RecordKey, format, lost_range::CORRUPTION_ADVICE},
 };
 
 /// One owner's response to a strong read.
@@ -122,7 +124,7 @@ impl StrongReadOp {
             is_before_hedge: true,
             saw_corruption: false,
             repair_ballot: None,
-            repairs: Gather::secondary(handle),
+            repairs: Gather::new_with_separate_ids(handle),
             gc_epoch: GcEpoch::ZERO,
             deadline,
         };
@@ -135,8 +137,8 @@ impl StrongReadOp {
     /// Starts over: asks a majority of the owners, and during a ring change all of them.
     fn fetch_initial_quorum(&mut self, cx: &mut Cx<'_>) {
         self.gc_epoch = cx.replica.gc_epoch(self.record_key.token);
-        self.states.restart();
-        self.repairs.restart();
+        self.states.begin_next_round();
+        self.repairs.begin_next_round();
         self.repair_ballot = None;
         let mut first = if self.quorum.is_joint() {
             self.uncalled_owners(cx)
@@ -165,7 +167,7 @@ impl StrongReadOp {
             cached_hash: None,
         };
         if node == cx.cluster.me {
-            cx.submit(self.handle, &self.record_key, Job::Read);
+            cx.submit_job(self.handle, &self.record_key, Job::Read);
             return self.states.mark_pending(cx, node, fetch);
         }
         fetch.cached_hash = self.cached.as_deref().map(StoredRecord::fingerprint);
@@ -208,11 +210,11 @@ impl StrongReadOp {
     }
 
     fn on_fetched(&mut self, cx: &mut Cx<'_>, reply: Reply) -> Flow {
-        let Some((from, fetched)) = self.states.accept(cx, reply) else {
-            return self.wait();
+        let Some((from, fetched)) = self.states.accept_reply(cx, reply) else {
+            return self.wait_for_next_timeout();
         };
         if !cx.check_gc_epoch(from, self.record_key.token, fetched.gc_epoch) {
-            return self.wait();
+            return self.wait_for_next_timeout();
         }
         if let Some(request) = self.states.pending_request(from) {
             cx.latencies
@@ -223,16 +225,16 @@ impl StrongReadOp {
             }
         }
         let stored = match fetched.state {
-            ReplicaState::Absent => None,
-            ReplicaState::Present(bytes) => match format::decode(&self.record_key, &bytes) {
+            ReplicaKeyState::Absent => None,
+            ReplicaKeyState::Present(bytes) => match format::decode(&self.record_key, &bytes) {
                 Ok(record) => Some(Arc::new(StoredRecord::new(record, bytes))),
-                Err(_) => return self.wait(),
+                Err(_) => return self.wait_for_next_timeout(),
             },
-            ReplicaState::NotModified if self.cached.is_some() => self.cached.clone(),
-            ReplicaState::NotModified => return self.wait(),
-            ReplicaState::Unreadable => {
+            ReplicaKeyState::NotModified if self.cached.is_some() => self.cached.clone(),
+            ReplicaKeyState::NotModified => return self.wait_for_next_timeout(),
+            ReplicaKeyState::Unreadable => {
                 self.saw_corruption = true;
-                return self.wait();
+                return self.wait_for_next_timeout();
             }
         };
         let state = OwnerState::new(stored, fetched.accepted, fetched.digest);
@@ -242,15 +244,15 @@ impl StrongReadOp {
     fn on_local_read(&mut self, cx: &mut Cx<'_>, state: LocalRecord) -> Flow {
         // The read may have started over since it submitted the job.
         if !self.states.was_called(cx.cluster.me) {
-            return self.wait();
+            return self.wait_for_next_timeout();
         }
-        let accepted = cx.counts_as_accepted(&self.record_key, &state);
+        let accepted = cx.counts_as_paxos_accepted(&self.record_key, &state);
         let stored = match state {
             LocalRecord::Absent => None,
             LocalRecord::Present(stored) => Some(stored),
             LocalRecord::Unreadable => {
                 self.saw_corruption = true;
-                return self.wait();
+                return self.wait_for_next_timeout();
             }
         };
         self.record_owner_state(cx, cx.cluster.me, OwnerState::new(stored, accepted, false))
@@ -260,9 +262,9 @@ impl StrongReadOp {
         if let Some(stored) = &state.stored
             && let Err(error) = cx.reserve_record_memory(&mut self.origin, stored)
         {
-            return cx.fail(self.origin, error);
+            return cx.fail_with(self.origin, error);
         }
-        self.states.record(node, state);
+        self.states.record_response(node, state);
         self.check_quorum(cx)
     }
 
@@ -271,7 +273,7 @@ impl StrongReadOp {
         let mut least = None;
         for node in &self.notifiers {
             let Some(state) = self.states.response(*node) else {
-                return self.wait();
+                return self.wait_for_next_timeout();
             };
             least = least.max(state.ballot);
         }
@@ -288,7 +290,7 @@ impl StrongReadOp {
         if self.states.meets_quorum(&self.quorum) && !expects_more && !self.fetch_from_others(cx) {
             return self.write_back_newest(cx);
         }
-        self.wait()
+        self.wait_for_next_timeout()
     }
 
     fn ballots(&self) -> impl Iterator<Item = Option<Ballot>> {
@@ -320,7 +322,7 @@ impl StrongReadOp {
         if let Some((node, _)) = holder {
             self.fetch_from(cx, node, true);
         }
-        self.wait()
+        self.wait_for_next_timeout()
     }
 
     /// Responds with the state of a ballot that a quorum has accepted.
@@ -345,14 +347,14 @@ impl StrongReadOp {
         let contacted = self.states.called_nodes().count();
         let responded = self.states.responses().count();
         let mut reply = to_get_reply(cx, &self.record_key, state, contacted, responded);
-        reply.digest = feed_digest(&self.notifiers, &self.record_key, state);
-        cx.finish(self.origin, Response::Got(reply))
+        reply.digest = feed_dedup_digest(&self.notifiers, &self.record_key, state);
+        cx.finish_with(self.origin, Response::Got(reply))
     }
 
     /// Sends the newest state to the owners that have not accepted it, as phase 2 of its ballot.
     fn write_back_newest(&mut self, cx: &mut Cx<'_>) -> Flow {
         if self.repair_ballot.is_some() {
-            return self.wait();
+            return self.wait_for_next_timeout();
         }
         let ballot = self.ballots().max().flatten();
         if ballot.is_none() {
@@ -368,7 +370,7 @@ impl StrongReadOp {
         };
         for node in self.quorum.voters() {
             match self.states.response(node) {
-                Some(state) if state.has_accepted(ballot) => self.repairs.record(node, ()),
+                Some(state) if state.has_accepted(ballot) => self.repairs.record_response(node, ()),
                 Some(_) | None => self.repairs.call(cx, node, accept.clone()),
             }
         }
@@ -376,19 +378,19 @@ impl StrongReadOp {
         self.repair_ballot = ballot;
         self.repairs
             .set_timer(cx, ResendTimer::new(self.states.resend_interval() * 4));
-        self.wait()
+        self.wait_for_next_timeout()
     }
 
     /// Handles an owner's vote on the repair.
     fn on_vote(&mut self, cx: &mut Cx<'_>, reply: Reply) -> Flow {
-        let Some((from, vote)) = self.repairs.accept(cx, reply) else {
-            return self.wait();
+        let Some((from, vote)) = self.repairs.accept_reply(cx, reply) else {
+            return self.wait_for_next_timeout();
         };
         if self.repair_ballot.map(StrongVote::accepted) != Some(vote) {
             // A later write or a higher round has reached this owner, so it will never accept the state.
             return self.forward_to_proposer(cx, UpdateKind::Read, None);
         }
-        self.repairs.record(from, ());
+        self.repairs.record_response(from, ());
         self.check_quorum(cx)
     }
 
@@ -399,9 +401,9 @@ impl StrongReadOp {
         update: UpdateKind,
         version: Option<u64>,
     ) -> Flow {
-        let write = internal_write(&self.bucket, &self.record_key, update, version);
-        let owners = Coordinators::for_strong_key(cx, self.record_key.clone());
-        ForwardOp::forward_instead(cx, self.origin, write, owners, self.deadline)
+        let write = reproposal_request(&self.bucket, &self.record_key, update, version);
+        let owners = CoordinatorCandidates::for_strong_key(cx, self.record_key.clone());
+        ForwardOp::finish_and_forward(cx, self.origin, write, owners, self.deadline)
     }
 
     fn on_timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
@@ -416,9 +418,9 @@ impl StrongReadOp {
                 "a majority of the replicas of key {} did not reach consensus in time \
                  (responded: {}). {advice}",
                 &self.record_key,
-                cx.cluster.names(responded).join(", "),
+                cx.cluster.node_names(responded).join(", "),
             );
-            return cx.fail(self.origin, ErrorBody::new(ErrorCode::Unavailable, message));
+            return cx.fail_with(self.origin, ErrorBody::new(ErrorCode::Unavailable, message));
         }
         if self.repairs.back_off_if_due(cx) {
             // An owner has not accepted the state in time, so a new Paxos round is needed.
@@ -426,7 +428,7 @@ impl StrongReadOp {
         }
         self.overdue_before = cx.now.mono;
         if !self.states.back_off_if_due(cx) {
-            return self.wait();
+            return self.wait_for_next_timeout();
         }
         if std::mem::take(&mut self.is_before_hedge) {
             self.hedge(cx);
@@ -435,7 +437,7 @@ impl StrongReadOp {
             if self.quorum.is_joint() {
                 return self.check_quorum(cx);
             }
-            return self.wait();
+            return self.wait_for_next_timeout();
         }
         for (node, request) in self.states.pending_requests() {
             cx.latencies
@@ -452,7 +454,7 @@ impl StrongReadOp {
                 self.fetch_from(cx, node, false);
             }
         }
-        self.wait()
+        self.wait_for_next_timeout()
     }
 }
 
@@ -461,29 +463,31 @@ impl Operation for StrongReadOp {
         match input {
             Input::Reply(reply) if self.repairs.is_current_rpc(reply.id) => self.on_vote(cx, reply),
             Input::Reply(reply) => self.on_fetched(cx, reply),
-            Input::Notice(Notice::JobDone(JobResult::Read(state))) => self.on_local_read(cx, state),
-            Input::Notice(_) => self.wait(),
+            Input::Notice(OperationNotice::JobDone(JobResult::Read(state))) => {
+                self.on_local_read(cx, state)
+            }
+            Input::Notice(_) => self.wait_for_next_timeout(),
             Input::Timeout => self.on_timeout(cx),
-            Input::Cancel => cx.fail(self.origin, cancelled_error()),
+            Input::Cancel => cx.fail_with(self.origin, cancelled_error()),
             Input::ConfigChanged | Input::GcEpochRaised => {
                 self.quorum = paxos_quorum(cx, &self.record_key);
                 self.fetch_initial_quorum(cx);
-                self.wait()
+                self.wait_for_next_timeout()
             }
         }
     }
 
-    fn wait(&self) -> Flow {
+    fn wait_for_next_timeout(&self) -> Flow {
         match self.repair_ballot {
-            Some(_) => self.repairs.wait(self.deadline),
-            None => self.states.wait(self.deadline),
+            Some(_) => self.repairs.wait_for_next_timeout(self.deadline),
+            None => self.states.wait_for_next_timeout(self.deadline),
         }
     }
 
-    fn tags(&self) -> OpTags {
-        OpTags {
-            gc_slots: GcSlots::of(self.record_key.token),
-            ..OpTags::cancellable(self.origin)
+    fn operation_flags(&self) -> OperationFlags {
+        OperationFlags {
+            gc_slots: GcEpochSlots::for_token(self.record_key.token),
+            ..OperationFlags::cancellable_by(self.origin)
         }
     }
 }

@@ -12,12 +12,13 @@ use crate::{cluster::buckets::tests::ring_for, message::hint::StoredHints};
 use crate::{
     message::{
         maintenance::QUARANTINE_ITEMS_MAX,
-        range::{PageExtra, RangePage, Row},
+        range_read::{PageExtra, RangePage, Row},
     },
     model::{gc_epoch::GcEpoch, key::successor},
     node::fixture::{
-        member, moving_config,
-        ranges::{last_page, row},
+        member,
+        range_reads::{last_page, row},
+        ring_change_config,
     },
     serve::KEYS_PAGE_MAX,
     storage::RecordKey,
@@ -56,16 +57,16 @@ fn listing_contacts_all_replicas_of_partition_with_large_n() {
     let members = (1..=9).map(member).collect();
     let ring = Ring::initial(members, config.ring.partitions(), 7, 9).unwrap();
     let config = config.begin_change(ring, Vec::new(), String::new(), uuid);
-    let config = config.switch_reads(uuid).complete_change(uuid);
+    let config = config.switch_reads_to_new_ring(uuid).complete_change(uuid);
     let mut catalogue = fixture.node.shared.cluster.catalogue.clone();
     let options = BucketOptions {
         n: Some(9),
         ..BucketOptions::default()
     };
     catalogue
-        .create(node(2), "wide", &options, &ring_for(9))
+        .create(node_id(2), "wide", &options, &ring_for(9))
         .unwrap();
-    fixture.adopt(&config.with_buckets(catalogue.to_bytes().into(), String::new()));
+    fixture.adopt_config(&config.with_buckets(catalogue.to_bytes().into(), String::new()));
     fixture.request(Request::Keys(KeysRequest {
         bucket: "wide".to_owned(),
         limit: 10,
@@ -81,17 +82,17 @@ fn listing_does_not_skip_keys_after_short_replica_page() {
     let mut keys = ["a", "b", "c"];
     keys.sort_by_key(|key| fixture.record_key(key).token);
     // This node has missed the first two keys.
-    fixture.store_raw(keys[2], fixture.record(keys[2], "value"));
+    fixture.store_raw(keys[2], fixture.peer_record(keys[2], "value"));
     let request = list(&mut fixture, 2);
     for key in &keys[..2] {
         let record_key = fixture.record_key(key);
-        let record = fixture.record(key, "");
+        let record = fixture.peer_record(key, "");
         let read = fixture.take_range_reads().remove(0);
         let mut page = last_page(vec![row(&record_key, record)]);
         page.last_key = Some(record_key.store_key());
-        fixture.send_page(&read, Ok(page));
+        fixture.receive_peer_page(&read, Ok(page));
     }
-    let Some(Response::Keys(page)) = fixture.reply(request) else {
+    let Some(Response::Keys(page)) = fixture.reply_for(request) else {
         panic!("the page is full");
     };
     assert_eq!(page.items[1].key, keys[1]);
@@ -109,20 +110,20 @@ fn explain_waits_for_hints_of_other_members() {
     let sent = std::mem::take(&mut fixture.sent);
     for (from, message) in &sent {
         if let Message::Fetch { id, .. } = message {
-            fixture.receive_from(*from, fetch_reply(*id, ReplicaState::Absent));
+            fixture.receive_from(*from, fetch_reply(*id, ReplicaKeyState::Absent));
         }
     }
     for (from, message) in sent {
         if let Message::Hint { id, .. } = message {
             let body = HintMessage::Fetched(StoredHints {
                 complete: true,
-                hints: vec![(node(1), fixture.record("cart", "milk"))],
+                hints: vec![(node_id(1), fixture.peer_record("cart", "milk"))],
                 gc_epoch: GcEpoch::ZERO,
             });
             fixture.receive_from(from, Message::Hint { id, body });
         }
     }
-    let Some(Response::Explained(reply)) = fixture.reply(request) else {
+    let Some(Response::Explained(reply)) = fixture.reply_for(request) else {
         panic!("all nodes have responded");
     };
     assert_eq!(reply.hints.len(), 2);
@@ -135,7 +136,7 @@ fn discard(fixture: &mut Fixture, count: usize) -> u64 {
 }
 
 fn maintenance_reply(fixture: &Fixture, request: u64) -> MaintenanceReply {
-    match fixture.reply(request) {
+    match fixture.reply_for(request) {
         Some(Response::Maintenance(reply)) => reply.clone(),
         other => panic!("no maintenance reply: {other:?}"),
     }
@@ -184,7 +185,7 @@ fn verify(fixture: &mut Fixture, key: &str, stop: fn(u32) -> Option<Bytes>) -> V
                     unreadable_range: None,
                 }),
             };
-            fixture.send_page(&read, Ok(page));
+            fixture.receive_peer_page(&read, Ok(page));
         }
         fixture.advance_ms(600);
     }
@@ -197,7 +198,7 @@ fn verify(fixture: &mut Fixture, key: &str, stop: fn(u32) -> Option<Bytes>) -> V
 #[test]
 fn verify_finds_missing_copies_and_misplaced_ones_if_ring_is_stable() {
     let mut fixture = Fixture::new(4);
-    let key = fixture.key(true);
+    let key = fixture.key_by_ownership(true);
     let found = |fixture: &mut Fixture| {
         let differences = verify(fixture, &key, |_| None).differences;
         differences
@@ -206,15 +207,15 @@ fn verify_finds_missing_copies_and_misplaced_ones_if_ring_is_stable() {
             .collect::<Vec<_>>()
     };
     assert_eq!(found(&mut fixture), [Defect::Misplaced, Defect::Missing]);
-    fixture.adopt(&moving_config(&fixture.config(), &[1, 2, 3, 4]));
+    fixture.adopt_config(&ring_change_config(&fixture.config(), &[1, 2, 3, 4]));
     assert_eq!(found(&mut fixture), [Defect::Missing]);
 }
 
 #[test]
 fn verify_page_ends_at_shortest_response() {
     let mut fixture = Fixture::new(3);
-    let key = fixture.key_with(|record_key, _| record_key.token < 1 << 60);
-    let stop = |round: u32| Some(RecordKey::first(u64::MAX >> round).store_key());
+    let key = fixture.find_key(|record_key, _| record_key.token < 1 << 60);
+    let stop = |round: u32| Some(RecordKey::token_lower_bound(u64::MAX >> round).store_key());
     assert_eq!(
         verify(&mut fixture, &key, stop).next,
         stop(3).as_deref().map(successor)

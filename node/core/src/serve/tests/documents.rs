@@ -31,7 +31,7 @@ fn patch_proceeds_after_failed_pre_read_unless_required() {
         assert_eq!(fixture.take_replicates(), [], "it reads first");
         for _ in 0..2 {
             for (from, id) in take_fetches(&mut fixture) {
-                fixture.receive_from(from, fetch_reply(id, ReplicaState::Unreadable));
+                fixture.receive_from(from, fetch_reply(id, ReplicaKeyState::Unreadable));
             }
         }
         assert_eq!(
@@ -76,7 +76,7 @@ fn backdated_blind_put_has_the_usual_field_limit() {
         write.retry = true;
         write.issued_ms = 1;
     });
-    assert!(matches!(fixture.reply(put), Some(Response::Error(_))));
+    assert!(matches!(fixture.reply_for(put), Some(Response::Error(_))));
 }
 
 /// The CLI relies on this error code to probe whether it may send restore requests.

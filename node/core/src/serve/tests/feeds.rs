@@ -6,10 +6,10 @@ use quorate_wire::{FeedReply, FeedRequest, WaitRequest, WatchedRead};
 use super::*;
 use crate::{
     message::{
-        feed::{LogPage, WatchRequest},
-        range::{PageExtra, PageRejection, RangePage, Row},
+        change_feed::{LogPage, WatchRequest},
+        range_read::{PageExtra, PageRejection, RangePage, Row},
     },
-    serve::feed::cursor::directory_hash,
+    serve::change_feed::cursor::data_directory_hash,
 };
 
 const BUCKET: &str = "siblings";
@@ -26,9 +26,9 @@ pub(super) fn with_feed() -> Fixture {
 
 /// Returns the page of a peer with an empty log and these records.
 pub(super) fn peer_page(peer: NodeId, rows: Vec<Row>) -> RangePage {
-    let uuid = NodeUuid::new(if peer == node(2) { 2 } else { 3 });
+    let uuid = NodeUuid::new(if peer == node_id(2) { 2 } else { 3 });
     let log = LogPage {
-        directory: directory_hash(uuid),
+        directory: data_directory_hash(uuid),
         is_head: true,
         ..LogPage::default()
     };
@@ -63,12 +63,12 @@ fn request_page(fixture: &mut Fixture, cursor: &Bytes, wait_ms: u32) -> u64 {
 /// Makes the contacted peers respond with no changes.
 fn respond_empty(fixture: &mut Fixture) {
     for read in fixture.take_range_reads() {
-        fixture.send_page(&read, Ok(peer_page(read.to, Vec::new())));
+        fixture.receive_peer_page(&read, Ok(peer_page(read.to, Vec::new())));
     }
 }
 
 fn changes(fixture: &Fixture, request: u64) -> FeedReply {
-    match fixture.reply(request) {
+    match fixture.reply_for(request) {
         Some(Response::Feed(page)) => page.clone(),
         other => panic!("no page: {other:?}"),
     }
@@ -135,7 +135,7 @@ fn feed_page_needs_majority_of_logs() {
     let request = request_page(&mut fixture, &cursor, 0);
     // n3 responds with a data directory that does not match the cursor's.
     for read in fixture.take_range_reads() {
-        fixture.send_page(&read, Ok(peer_page(node(2), Vec::new())));
+        fixture.receive_peer_page(&read, Ok(peer_page(node_id(2), Vec::new())));
     }
     fixture.advance_ms(2_000);
     let page = changes(&fixture, request);
@@ -144,7 +144,7 @@ fn feed_page_needs_majority_of_logs() {
 
     let request = request_page(&mut fixture, &cursor, 0);
     for read in fixture.take_range_reads() {
-        fixture.send_page(&read, Err(PageRejection::Busy));
+        fixture.receive_peer_page(&read, Err(PageRejection::Busy));
     }
     fixture.advance_ms(6_000);
     assert_eq!(fixture.error_code(request), "unavailable");
@@ -155,7 +155,7 @@ fn one_trimmed_log_forces_resync() {
     let (mut fixture, cursor) = caught_up_cursor();
     let request = request_page(&mut fixture, &cursor, 0);
     let read = fixture.take_range_reads().remove(0);
-    fixture.send_page(&read, Err(PageRejection::LogTrimmed));
+    fixture.receive_peer_page(&read, Err(PageRejection::LogTrimmed));
     assert_eq!(fixture.error_code(request), "resync");
 }
 
@@ -203,15 +203,19 @@ fn waiter_rewatches_after_rebuild_but_not_unrelated_bucket_change() {
 
     let mut catalogue = fixture.node.shared.cluster.catalogue.clone();
     catalogue
-        .create(node(2), "other", &BucketOptions::default(), &ring_for(3))
+        .create(node_id(2), "other", &BucketOptions::default(), &ring_for(3))
         .unwrap();
     let buckets = catalogue.to_bytes().into();
-    fixture.adopt(&fixture.config().with_buckets(buckets, String::new()));
+    fixture.adopt_config(&fixture.config().with_buckets(buckets, String::new()));
     fixture.advance_ms(200);
     assert_eq!(take_watches(&mut fixture).len(), 0);
     assert_eq!(respond_to_fetches(&mut fixture), 0);
 
-    fixture.adopt(&fixture.config().with_suspended(&[peer], String::new()));
+    fixture.adopt_config(
+        &fixture
+            .config()
+            .with_suspended_members(&[peer], String::new()),
+    );
     fixture.advance_ms(200);
     assert!(matches!(
         take_watches(&mut fixture)[0].1,

@@ -4,9 +4,9 @@ use quorate_wire::{IndexInfo, QueryRange, QueryReply, QueryRequest, QuerySource,
 
 use super::*;
 use crate::{
-    message::range::{PageRejection, RangeKind, RangePage, Row},
-    node::fixture::{moving_config, ranges::last_page},
-    storage::{RecordKey, Table, index},
+    message::range_read::{PageRejection, RangePage, RangeReadPurpose, Row},
+    node::fixture::{range_reads::last_page, ring_change_config},
+    storage::{RecordKey, Table, secondary_index},
 };
 
 const BUCKET: &str = "siblings";
@@ -27,8 +27,8 @@ fn with_items(letters: &str) -> Fixture {
         id: 0,
     };
     let mut catalogue = fixture.node.shared.cluster.catalogue.clone();
-    catalogue.create_index(node(2), BUCKET, &index).unwrap();
-    fixture.adopt(
+    catalogue.create_index(node_id(2), BUCKET, &index).unwrap();
+    fixture.adopt_config(
         &fixture
             .config()
             .with_buckets(catalogue.to_bytes().into(), String::new()),
@@ -70,9 +70,9 @@ fn use_index(request: &mut QueryRequest) {
 /// The peers that were asked reply with this node's own page, after `change`.
 fn reply(fixture: &mut Fixture, change: impl Fn(&mut RangePage)) {
     for read in fixture.take_range_reads() {
-        let mut page = fixture.own_page(&read.request).unwrap();
+        let mut page = fixture.read_own_page(&read.request).unwrap();
         change(&mut page);
-        fixture.send_page(&read, Ok(page));
+        fixture.receive_peer_page(&read, Ok(page));
     }
 }
 
@@ -82,7 +82,7 @@ fn stop_after_first_row(page: &mut RangePage) {
 }
 
 fn query_reply(fixture: &Fixture, request: u64) -> &QueryReply {
-    match fixture.reply(request) {
+    match fixture.reply_for(request) {
         Some(Response::Query(page)) => page,
         other => panic!("no page: {other:?}"),
     }
@@ -100,10 +100,10 @@ fn sort_keys(fixture: &Fixture, request: u64) -> String {
 #[test]
 fn query_during_ring_change_gets_items_new_owners_may_lack() {
     let mut fixture = with_items("a");
-    fixture.adopt(&moving_config(&fixture.config(), &[1, 4, 5]));
+    fixture.adopt_config(&ring_change_config(&fixture.config(), &[1, 4, 5]));
     let request = query(&mut fixture, |_| {});
     reply(&mut fixture, |_| {});
-    assert!(fixture.reply(request).is_none());
+    assert!(fixture.reply_for(request).is_none());
     assert_eq!(take_fetches(&mut fixture).len(), 1);
 }
 
@@ -120,7 +120,7 @@ fn query_gets_only_items_on_which_owners_differ() {
         page.rows[1].digest = None;
         page.rows.pop();
     });
-    assert!(fixture.reply(disputed).is_none());
+    assert!(fixture.reply_for(disputed).is_none());
     assert_eq!(respond_to_fetches(&mut fixture), 3);
     assert_eq!(sort_keys(&fixture, disputed), "abcd");
 }
@@ -155,7 +155,7 @@ fn query_refetches_rows_beyond_shortest_response() {
             request.limit = 3;
         });
         reply(&mut fixture, stop_after_first_row);
-        assert!(fixture.reply(page).is_none());
+        assert!(fixture.reply_for(page).is_none());
         reply(&mut fixture, |page| assert_eq!(page.rows.len(), 3));
         assert_eq!(sort_keys(&fixture, page), expected);
     }
@@ -180,11 +180,11 @@ fn query_tries_another_owner_after_rejection() {
     let [first] = &fixture.take_range_reads()[..] else {
         panic!("r is 2")
     };
-    fixture.send_page(first, Err(PageRejection::Incomplete));
-    assert!(fixture.reply(page).is_none());
+    fixture.receive_peer_page(first, Err(PageRejection::Incomplete));
+    assert!(fixture.reply_for(page).is_none());
     let second = fixture.take_range_reads().remove(0);
     assert_ne!(second.to, first.to);
-    fixture.send_page(&second, Ok(last_page(Vec::new())));
+    fixture.receive_peer_page(&second, Ok(last_page(Vec::new())));
     assert_eq!(query_reply(&fixture, page).cursor, None);
 }
 
@@ -194,8 +194,8 @@ fn query_ignores_page_from_before_config_change() {
     let page = query(&mut fixture, |_| {});
     let early = fixture.take_range_reads().remove(0);
     fixture.register_directories();
-    fixture.send_page(&early, Ok(last_page(Vec::new())));
-    assert!(fixture.reply(page).is_none());
+    fixture.receive_peer_page(&early, Ok(last_page(Vec::new())));
+    assert!(fixture.reply_for(page).is_none());
     reply(&mut fixture, |_| {});
     assert_eq!(query_reply(&fixture, page).cursor, None);
 }
@@ -205,8 +205,8 @@ fn query_fails_fast_while_too_many_owners_build_index() {
     let mut fixture = with_items("a");
     let page = query(&mut fixture, use_index);
     for read in fixture.take_range_reads() {
-        assert!(fixture.reply(page).is_none());
-        fixture.send_page(&read, Err(PageRejection::IndexBuilding));
+        assert!(fixture.reply_for(page).is_none());
+        fixture.receive_peer_page(&read, Err(PageRejection::IndexBuilding));
     }
     assert_eq!(fixture.error_code(page), "index_building");
 }
@@ -216,16 +216,16 @@ fn index_query_hits_on_one_owner_and_reports_stale_entries() {
     let mut fixture = with_items("a");
     let page = query(&mut fixture, use_index);
     let read = fixture.take_range_reads().remove(0);
-    let RangeKind::Index(id) = read.request.kind else {
+    let RangeReadPurpose::Index(id) = read.request.kind else {
         panic!("{read:?}")
     };
-    let record = RecordKey::parse(&fixture.table(Table::Objects)[0].0).unwrap();
-    let stale = index::entry_key(id, b"z", &record);
+    let record = RecordKey::parse(&fixture.table_contents(Table::Objects)[0].0).unwrap();
+    let stale = secondary_index::entry_key(id, b"z", &record);
     let row = Row {
         key: stale.clone(),
         ..Row::default()
     };
-    fixture.send_page(&read, Ok(last_page(vec![row])));
+    fixture.receive_peer_page(&read, Ok(last_page(vec![row])));
     respond_to_fetches(&mut fixture);
     assert_eq!(sort_keys(&fixture, page), "a");
     let reports = fixture.take_sent(|message| match message {

@@ -3,31 +3,31 @@
 use super::*;
 use crate::{
     message::{
-        feed::{LogRequest, WatchScope},
-        range::{EpochFence, PageExtra, PageRejection, RangeKind, ReadRange},
-        ring::RingMessage,
+        change_feed::{LogRequest, WatchScope},
+        range_read::{EpochFence, PageExtra, PageRejection, RangeReadPurpose, ReadRange},
+        ring_change::RingMessage,
     },
-    serve::range::kinds::ReadPool,
+    serve::range_read::scan_rules::ConcurrencyPool,
     storage::{
         Table,
-        gap::Gap,
+        lost_range::Gap,
         scan::{ScanOrder, StoreRange},
     },
 };
 
-fn full_range_read(kind: RangeKind) -> ReadRange {
+fn full_range_read(kind: RangeReadPurpose) -> ReadRange {
     ReadRange::new(kind, StoreRange::default(), 1_000)
 }
 
 fn listing(fixture: &Fixture) -> ReadRange {
-    full_range_read(RangeKind::Keys {
+    full_range_read(RangeReadPurpose::Keys {
         bucket: fixture.record_key("any").bucket,
         prefix: Bytes::new(),
     })
 }
 
 fn transfer() -> ReadRange {
-    full_range_read(RangeKind::Transfer {
+    full_range_read(RangeReadPurpose::Transfer {
         existing_hashes: [].into(),
         skipped_placements: Vec::new(),
         only_bucket: None,
@@ -54,11 +54,11 @@ fn quorum_reads() -> (Fixture, [ReadRange; 3]) {
     };
     let reads = [
         listing(&fixture),
-        full_range_read(RangeKind::Items {
+        full_range_read(RangeReadPurpose::Items {
             collection: fixture.record_key("any"),
             values: true,
         }),
-        full_range_read(RangeKind::Changes(LogRequest {
+        full_range_read(RangeReadPurpose::Changes(LogRequest {
             interest,
             after: None,
             starts_watch: false,
@@ -69,11 +69,11 @@ fn quorum_reads() -> (Fixture, [ReadRange; 3]) {
 
 /// Lets the epoch change while the store scans. True if the node then rejects the read as stale.
 fn is_fenced(fixture: &mut Fixture, request: &ReadRange) -> bool {
-    fixture.hold_disk();
-    let config = fixture.config().with_directories(&[], "next".to_owned());
-    fixture.adopt(&config);
-    fixture.read_range(2, request);
-    fixture.release_disk();
+    fixture.hold_disk_completions();
+    let config = fixture.config().with_data_dir_ids(&[], "next".to_owned());
+    fixture.adopt_config(&config);
+    fixture.receive_range_read(2, request);
+    fixture.release_disk_completions();
     assert_eq!(fixture.config().epoch, config.epoch);
     let rejections = fixture.take_sent(|message| {
         matches!(
@@ -85,7 +85,7 @@ fn is_fenced(fixture: &mut Fixture, request: &ReadRange) -> bool {
         )
         .then_some(())
     });
-    assert_eq!(rejections.len() + fixture.take_pages().len(), 1);
+    assert_eq!(rejections.len() + fixture.take_sent_pages().len(), 1);
     !rejections.is_empty()
 }
 
@@ -102,7 +102,7 @@ fn epoch_change_rejects_range_read_only_if_fenced() {
     let (mut fixture, reads) = quorum_reads();
     for mut read in reads
         .into_iter()
-        .chain([transfer(), full_range_read(RangeKind::Inspection)])
+        .chain([transfer(), full_range_read(RangeReadPurpose::Inspection)])
     {
         assert!(is_fenced(&mut fixture, &read), "{read:?}");
         read.fence = EpochFence::Off;
@@ -115,25 +115,25 @@ fn records_lost_during_scan_are_reported_as_gap() {
     let (mut fixture, reads) = quorum_reads();
     let mut read_with_loss = |read: &ReadRange| {
         fixture.node.shared.cluster.gaps.clear();
-        fixture.hold_disk();
-        fixture.read_range(2, read);
+        fixture.hold_disk_completions();
+        fixture.receive_range_read(2, read);
         fixture.node.shared.cluster.gaps.push(Gap::new(7, 9));
-        fixture.release_disk();
-        fixture.take_pages().remove(0)
+        fixture.release_disk_completions();
+        fixture.take_sent_pages().remove(0)
     };
     for read in &reads {
         assert_eq!(read_with_loss(read), Err(PageRejection::Gap));
     }
     let before_gap = ReadRange {
-        keys: StoreRange::through_token(Bytes::new(), 6),
+        keys: StoreRange::up_to_token_inclusive(Bytes::new(), 6),
         ..reads[0].clone()
     };
     assert!(read_with_loss(&before_gap).is_ok());
-    let metadata = read_with_loss(&full_range_read(RangeKind::Inspection))
+    let extra = read_with_loss(&full_range_read(RangeReadPurpose::Inspection))
         .unwrap()
         .extra;
     assert!(matches!(
-        metadata,
+        extra,
         Some(PageExtra::Inspection {
             unreadable_range: Some(_),
             ..
@@ -147,14 +147,14 @@ fn listing_scan_stops_at_byte_limit() {
     fixture.node.shared.cluster.limits.listing_bytes_max = 1 << 20;
     let value = "x".repeat(1 << 20);
     for key in ["a", "b", "c", "d", "e", "f"] {
-        fixture.store_raw(key, fixture.record(key, &value));
+        fixture.store_raw(key, fixture.peer_record(key, &value));
     }
     let mut read = listing(&fixture);
-    let first = fixture.own_page(&read).unwrap();
+    let first = fixture.read_own_page(&read).unwrap();
     assert!(first.rows.len() < 6);
     read.keys
         .advance_past(&first.last_key.unwrap(), ScanOrder::Ascending);
-    let second = fixture.own_page(&read).unwrap();
+    let second = fixture.read_own_page(&read).unwrap();
     assert_eq!(first.rows.len() + second.rows.len(), 6);
     assert_eq!(second.last_key, None);
 }
@@ -164,21 +164,21 @@ fn item_page_includes_tombstone_rows() {
     let (mut fixture, [_, items, _]) = quorum_reads();
     let deleted = put(None, &mut dot_allocator(9), 1, &[], None);
     fixture.store_raw("any", record(&fixture.record_key("any"), deleted));
-    assert!(matches!(&fixture.own_page(&items).unwrap().rows[..], [row] if row.is_deleted));
+    assert!(matches!(&fixture.read_own_page(&items).unwrap().rows[..], [row] if row.is_deleted));
 }
 
 #[test]
 fn duplicate_range_read_starts_no_second_scan() {
     let mut fixture = Fixture::new(3);
     let read = listing(&fixture);
-    fixture.hold_disk();
+    fixture.hold_disk_completions();
     for from in [2, 2, 3] {
-        fixture.read_range(from, &read);
+        fixture.receive_range_read(from, &read);
     }
-    fixture.release_disk();
-    assert_eq!(fixture.take_pages().len(), 2);
+    fixture.release_disk_completions();
+    assert_eq!(fixture.take_sent_pages().len(), 2);
     assert!(
-        fixture.own_page(&read).is_ok(),
+        fixture.read_own_page(&read).is_ok(),
         "the response may have been lost"
     );
 }
@@ -188,18 +188,18 @@ fn listing_concurrency_limit_does_not_block_transfers() {
     let mut fixture = Fixture::new(3);
     fixture.node.shared.cluster.limits.scans_max = 1;
     let read = listing(&fixture);
-    fixture.hold_disk();
-    fixture.read_range(3, &read);
-    assert_eq!(fixture.own_page(&read), Err(PageRejection::Busy));
-    fixture.read_range(2, &transfer());
-    fixture.release_disk();
-    assert!(matches!(fixture.take_pages()[..], [Ok(_), Ok(_)]));
+    fixture.hold_disk_completions();
+    fixture.receive_range_read(3, &read);
+    assert_eq!(fixture.read_own_page(&read), Err(PageRejection::Busy));
+    fixture.receive_range_read(2, &transfer());
+    fixture.release_disk_completions();
+    assert!(matches!(fixture.take_sent_pages()[..], [Ok(_), Ok(_)]));
     assert_eq!(
         fixture
             .node
             .components
             .range_server
-            .reads_in_progress(ReadPool::Listings),
+            .reads_in_progress(ConcurrencyPool::Listings),
         0
     );
 }
@@ -207,10 +207,10 @@ fn listing_concurrency_limit_does_not_block_transfers() {
 #[test]
 fn quarantine_page_excludes_other_metadata() {
     let mut fixture = Fixture::new(3);
-    assert!(!fixture.table(Table::Meta).is_empty());
+    assert!(!fixture.table_contents(Table::Meta).is_empty());
     assert_eq!(
         fixture
-            .own_page(&full_range_read(RangeKind::Quarantine))
+            .read_own_page(&full_range_read(RangeReadPurpose::Quarantine))
             .unwrap()
             .rows,
         []
@@ -221,12 +221,14 @@ fn quarantine_page_excludes_other_metadata() {
 #[test]
 fn row_has_no_digest_while_write_is_in_flight() {
     let mut fixture = Fixture::new(3);
-    let items = full_range_read(RangeKind::Items {
+    let items = full_range_read(RangeReadPurpose::Items {
         collection: fixture.record_key("cart"),
         values: true,
     });
-    fixture.hold_disk();
+    fixture.hold_disk_completions();
     fixture.put("cart", |_| ());
     assert_eq!(fixture.drop_held_completions(), 1);
-    assert!(matches!(&fixture.own_page(&items).unwrap().rows[..], [row] if row.digest.is_none()));
+    assert!(
+        matches!(&fixture.read_own_page(&items).unwrap().rows[..], [row] if row.digest.is_none())
+    );
 }

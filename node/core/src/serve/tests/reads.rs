@@ -2,16 +2,21 @@
 
 use super::*;
 use crate::{
-    effect::event::Event,
-    message::fetch::{Fetch, FetchReply},
+    effect::observability_event::Event,
+    message::fetch_record::{Fetch, FetchReply},
     model::{
         gc_epoch::GcEpoch,
-        versions::{DotAllocator, VersionSet, tests::sample::uuid},
+        versions::{DotAllocator, VersionSet, tests::fixtures::uuid},
     },
 };
 
 /// Returns a replica's response to a read, with the given `suspect` and `digest` flags.
-fn fetch_reply_with_flags(id: RpcId, state: ReplicaState, suspect: bool, digest: bool) -> Message {
+fn fetch_reply_with_flags(
+    id: RpcId,
+    state: ReplicaKeyState,
+    suspect: bool,
+    digest: bool,
+) -> Message {
     Message::Fetched {
         id,
         reply: FetchReply {
@@ -24,8 +29,8 @@ fn fetch_reply_with_flags(id: RpcId, state: ReplicaState, suspect: bool, digest:
     }
 }
 
-fn present(fixture: &Fixture, key: &str, version_set: &VersionSet) -> ReplicaState {
-    ReplicaState::Present(record(&fixture.record_key(key), version_set.clone()))
+fn present(fixture: &Fixture, key: &str, version_set: &VersionSet) -> ReplicaKeyState {
+    ReplicaKeyState::Present(record(&fixture.record_key(key), version_set.clone()))
 }
 
 /// Starts a read whose session has seen a version vector entry that compaction has since removed from the
@@ -43,7 +48,9 @@ fn read_after_compaction(is_corrupt: bool) -> (Fixture, u64) {
     );
     fixture.store_raw("cart", record(&record_key, stored.clone()));
     let cluster = &fixture.node.shared.cluster;
-    let seen = cluster.context_key.seal(cluster.id, &record_key, &seen);
+    let seen = cluster
+        .context_key
+        .encode_with_mac(cluster.id, &record_key, &seen);
     let get = fixture.request(Request::Get(GetRequest {
         bucket: "default".to_owned(),
         key: "cart".into(),
@@ -53,8 +60,8 @@ fn read_after_compaction(is_corrupt: bool) -> (Fixture, u64) {
         ..GetRequest::default()
     }));
     for (from, id) in take_fetches(&mut fixture) {
-        let state = if is_corrupt && from == node(3) {
-            ReplicaState::Unreadable
+        let state = if is_corrupt && from == node_id(3) {
+            ReplicaKeyState::Unreadable
         } else {
             present(&fixture, "cart", &stored)
         };
@@ -95,9 +102,9 @@ fn get_is_rejected_while_large_records_exhaust_memory_limit() {
     fixture.node.shared.cluster.limits.request_bytes_max = 1;
     // Both gets are admitted before the size of the record is known.
     fixture.holds_reads = true;
-    fixture.hold_disk();
+    fixture.hold_disk_completions();
     let [first, second] = [(); 2].map(|()| fixture.get("cart", 2));
-    fixture.release_disk();
+    fixture.release_disk_completions();
     assert_eq!(fixture.error_code(second), "overloaded");
     let (from, id) = take_fetches(&mut fixture)[0];
     let state = present(&fixture, "cart", &stored);
@@ -116,7 +123,10 @@ fn large_get_flood_does_not_block_small_requests() {
     let [.., rejected] = [(); 20].map(|()| fixture.get("cart", 2));
     assert_eq!(fixture.error_code(rejected), "overloaded");
     for admitted in [fixture.get("small", 2), fixture.put("small", |_| {})] {
-        assert!(fixture.reply(admitted).is_none(), "it waits for replicas");
+        assert!(
+            fixture.reply_for(admitted).is_none(),
+            "it waits for replicas"
+        );
     }
 }
 
@@ -181,11 +191,11 @@ fn with_suspect_record() -> (Fixture, VersionSet) {
 #[test]
 fn recovery_does_not_count_empty_rebuilding_replica() {
     let (mut fixture, sent) = start_recovery();
-    let state = ReplicaState::Present(fixture.record("cart", "old"));
+    let state = ReplicaKeyState::Present(fixture.peer_record("cart", "old"));
     fixture.receive_from(sent[0].0, fetch_reply(sent[0].1, state));
     fixture.receive_from(
         sent[1].0,
-        fetch_reply_with_flags(sent[1].1, ReplicaState::Absent, true, false),
+        fetch_reply_with_flags(sent[1].1, ReplicaKeyState::Absent, true, false),
     );
     assert_eq!(
         fixture.read_raw("cart"),
@@ -218,7 +228,7 @@ fn record_stays_suspect_after_read_of_one_other_replica() {
     let (from, id) = take_fetches(&mut fixture)[0];
     fixture.receive_from(from, fetch_reply(id, present(&fixture, "cart", &stored)));
     fixture.expect_read(get);
-    assert!(fixture.stored("cart").unwrap().suspect);
+    assert!(fixture.stored_record("cart").unwrap().suspect);
 }
 
 #[test]
@@ -231,22 +241,22 @@ fn suspect_record_is_repaired_once_after_read_of_all_replicas() {
     }
     let is_repair = |event: &&Event| matches!(event, Event::ReadRepair { .. });
     assert_eq!(fixture.events.iter().filter(is_repair).count(), 1);
-    assert!(!fixture.stored("cart").unwrap().suspect);
+    assert!(!fixture.stored_record("cart").unwrap().suspect);
 }
 
 #[test]
 fn read_repairs_stale_replica() {
     let mut fixture = Fixture::new(3);
-    fixture.store_raw("cart", fixture.record("cart", "milk"));
+    fixture.store_raw("cart", fixture.peer_record("cart", "milk"));
     fixture.get("cart", 2);
     let (from, id) = take_fetches(&mut fixture)[0];
-    fixture.receive_from(from, fetch_reply(id, ReplicaState::Absent));
+    fixture.receive_from(from, fetch_reply(id, ReplicaKeyState::Absent));
     assert_eq!(fixture.take_replicates()[0].0, from);
 }
 
 /// Starts a majority read of a key that only this node has. The second replica's disk is full.
 fn read_with_full_replica(fixture: &mut Fixture, pr: u8) -> u64 {
-    fixture.store_raw("cart", fixture.record("cart", "milk"));
+    fixture.store_raw("cart", fixture.peer_record("cart", "milk"));
     let get = fixture.request(Request::Get(GetRequest {
         bucket: "default".to_owned(),
         key: "cart".into(),
@@ -255,7 +265,7 @@ fn read_with_full_replica(fixture: &mut Fixture, pr: u8) -> u64 {
         ..GetRequest::default()
     }));
     let (from, id) = take_fetches(fixture)[0];
-    fixture.receive_from(from, fetch_reply(id, ReplicaState::Absent));
+    fixture.receive_from(from, fetch_reply(id, ReplicaKeyState::Absent));
     let (from, id) = fixture.take_replicates()[0];
     let verdict = WriteAck::Overloaded(Limit::DiskFull);
     fixture.receive_from(from, Message::Replicated { id, verdict });
@@ -267,12 +277,12 @@ fn replica_out_of_space_counts_as_fallback_only_as_last_resort() {
     let mut fixture = Fixture::new(3);
     let get = read_with_full_replica(&mut fixture, 0);
     assert!(
-        fixture.reply(get).is_none(),
+        fixture.reply_for(get).is_none(),
         "the third replica may have room"
     );
 
     let mut fixture = Fixture::new(3);
-    fixture.stop_peer(node(3));
+    fixture.stop_peer(node_id(3));
     let get = read_with_full_replica(&mut fixture, 1);
     let got = fixture.expect_read(get);
     assert_eq!(
@@ -288,11 +298,15 @@ fn replica_out_of_space_counts_as_fallback_only_as_last_resort() {
 #[test]
 fn rebuilding_node_does_not_serve_r1_read_alone() {
     let mut fixture = Fixture::new(3);
-    fixture.adopt(&fixture.config().with_suspended(&[node(1)], String::new()));
+    fixture.adopt_config(
+        &fixture
+            .config()
+            .with_suspended_members(&[node_id(1)], String::new()),
+    );
     fixture.advance_ms(1_000);
-    assert!(fixture.may_acknowledge(), "it takes new writes");
+    assert!(fixture.counts_toward_quorums(), "it takes new writes");
     let get = fixture.get("cart", 1);
-    assert!(fixture.reply(get).is_none());
+    assert!(fixture.reply_for(get).is_none());
 }
 
 #[test]
@@ -300,23 +314,23 @@ fn read_is_not_resubmitted_to_slow_local_disk() {
     let mut fixture = Fixture::new(1);
     fixture.node.shared.cluster.limits.key_queue_max = 1;
     fixture.holds_reads = true;
-    fixture.hold_disk();
+    fixture.hold_disk_completions();
     let get = fixture.get("cart", 1);
     fixture.advance_ms(3_000);
     assert!(
-        fixture.reply(get).is_none(),
+        fixture.reply_for(get).is_none(),
         "a second job would be rejected"
     );
-    fixture.release_disk();
+    fixture.release_disk_completions();
     fixture.expect_read(get);
 }
 
 #[test]
 fn slow_fallback_read_does_not_change_hedge_delay() {
     let mut fixture = Fixture::new(5);
-    let key = fixture.key(true);
+    let key = fixture.key_by_ownership(true);
     let cluster = &fixture.node.shared.cluster;
-    let fallback = cluster.fallbacks_for(&record_key(cluster, &key), node(1))[0];
+    let fallback = cluster.fallbacks_for(&record_key(cluster, &key), node_id(1))[0];
     stop_other_owners(&mut fixture, &key);
     let tail_latency = |fixture: &Fixture| {
         let shared = &fixture.node.shared;
@@ -327,7 +341,10 @@ fn slow_fallback_read_does_not_change_hedge_delay() {
     let before = tail_latency(&fixture);
     let get = fixture.get(&key, 2);
     fixture.advance_ms(500);
-    assert!(fixture.reply(get).is_none(), "it waits for the fallback");
+    assert!(
+        fixture.reply_for(get).is_none(),
+        "it waits for the fallback"
+    );
     assert_eq!(tail_latency(&fixture), before);
 }
 
@@ -337,10 +354,10 @@ fn read_soon_retries_replica_with_stale_gc_epoch() {
     raise_gc_epoch(&mut fixture, "cart", 0);
     let get = fixture.get("cart", 2);
     let (outdated, id) = take_fetches(&mut fixture)[0];
-    let mut response = fetch_reply(id, ReplicaState::Absent);
+    let mut response = fetch_reply(id, ReplicaKeyState::Absent);
     fixture.receive_from(outdated, response.clone());
     fixture.advance_ms(6);
-    assert!(fixture.reply(get).is_none());
+    assert!(fixture.reply_for(get).is_none());
     let sent = take_fetches(&mut fixture);
     assert_eq!(sent.len(), 2, "each peer is asked once");
     assert!(sent.contains(&(outdated, id)));
@@ -348,5 +365,5 @@ fn read_soon_retries_replica_with_stale_gc_epoch() {
         reply.gc_epoch = GcEpoch::ZERO.next(fixture.config().epoch);
     }
     fixture.receive_from(outdated, response);
-    assert!(matches!(fixture.reply(get), Some(Response::Got(_))));
+    assert!(matches!(fixture.reply_for(get), Some(Response::Got(_))));
 }

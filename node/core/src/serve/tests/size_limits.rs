@@ -1,6 +1,6 @@
 //! The limits on the size of a record, of its conflicts in a response, and of the reads before writes.
 
-use quorate_wire::{UpdateKind, Version, version::POINTER_BYTES_MAX};
+use quorate_wire::{UpdateKind, Version, value_version::POINTER_BYTES_MAX};
 
 use super::*;
 
@@ -54,13 +54,13 @@ fn oversized_record_can_be_read_and_shrunk_but_not_grown() {
     assert!(usual.conflicts.keys().map(String::len).sum::<usize>() <= POINTER_BYTES_MAX);
     assert_eq!(usual.conflicts.len() + usual.omitted_conflicts as usize, 80);
 
-    let before = fixture.table(Table::Objects);
+    let before = fixture.table_contents(Table::Objects);
     let grown = patch(fixture, nested_document(1, "3"), true);
-    let reply = fixture.reply(grown);
+    let reply = fixture.reply_for(grown);
     assert!(
         matches!(reply, Some(Response::Error(error)) if error.message.contains("record_bytes"))
     );
-    assert_eq!(fixture.table(Table::Objects), before);
+    assert_eq!(fixture.table_contents(Table::Objects), before);
 
     patch(fixture, nested_document(1, "null"), false);
     let complete = read(fixture, true);

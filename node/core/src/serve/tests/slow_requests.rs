@@ -8,8 +8,9 @@ use super::*;
 fn slow_report(fixture: &mut Fixture) -> SlowReport {
     let request = fixture.request(MaintenanceRequest::Slow { limit: 10 }.with_timeout(5_000));
     fixture.advance_ms(1_100);
-    let Some(Response::Maintenance(MaintenanceReply::Slow(report))) = fixture.reply(request) else {
-        panic!("{:?}", fixture.reply(request));
+    let Some(Response::Maintenance(MaintenanceReply::Slow(report))) = fixture.reply_for(request)
+    else {
+        panic!("{:?}", fixture.reply_for(request));
     };
     report.clone()
 }
@@ -20,9 +21,9 @@ fn slow_log_blames_late_replica() {
     let request = fixture.put("k", |write| write.w = Some(3));
     let id = fixture.take_replicates()[0].1;
     fixture.advance_ms(1);
-    fixture.ack_durable(node(2), id);
+    fixture.ack_durable(node_id(2), id);
     fixture.advance_ms(199);
-    fixture.ack_durable(node(3), id);
+    fixture.ack_durable(node_id(3), id);
     fixture.expect_written(request);
     let report = slow_report(&mut fixture);
     let [found] = &report.requests[..] else {
@@ -40,7 +41,7 @@ fn slow_log_ignores_unneeded_unresponsive_replica() {
     let request = fixture.put("k", |write| write.w = Some(2));
     let id = fixture.take_replicates()[0].1;
     fixture.advance_ms(200);
-    fixture.ack_durable(node(2), id);
+    fixture.ack_durable(node_id(2), id);
     fixture.expect_written(request);
     assert_eq!(slow_report(&mut fixture).requests[0].waited_for, ["n2"]);
 }
@@ -48,10 +49,10 @@ fn slow_log_ignores_unneeded_unresponsive_replica() {
 #[test]
 fn slow_log_blames_late_disk() {
     let mut fixture = Fixture::new(1);
-    fixture.hold_disk();
+    fixture.hold_disk_completions();
     let request = fixture.put("k", |_| ());
     fixture.advance_ms(50);
-    fixture.release_disk();
+    fixture.release_disk_completions();
     fixture.expect_written(request);
     assert_eq!(
         slow_report(&mut fixture).requests[0].waited_for,
@@ -74,21 +75,25 @@ fn slow_log_ignores_reply_after_read_quorum() {
     let request = fixture.put("k", |write| write.retry = true);
     let mut sent = take_fetches(&mut fixture);
     while sent.len() < 2 {
-        assert_eq!(fixture.reply(request), None);
+        assert_eq!(fixture.reply_for(request), None);
         fixture.advance_ms(1);
         sent.extend(take_fetches(&mut fixture));
     }
-    fixture.hold_disk();
+    fixture.hold_disk_completions();
     for (peer, id) in sent {
-        fixture.receive_from(peer, fetch_reply(id, ReplicaState::Absent));
+        fixture.receive_from(peer, fetch_reply(id, ReplicaKeyState::Absent));
     }
     let (peer, id) = fixture.take_replicates()[0];
     fixture.ack_durable(peer, id);
-    let other = if peer == node(2) { node(3) } else { node(2) };
+    let other = if peer == node_id(2) {
+        node_id(3)
+    } else {
+        node_id(2)
+    };
     let verdict = WriteAck::Failed(String::new());
     fixture.receive_from(other, Message::Replicated { id, verdict });
     fixture.advance_ms(3_000);
-    fixture.release_disk();
+    fixture.release_disk_completions();
     fixture.expect_written(request);
     assert_eq!(
         slow_report(&mut fixture).requests[0].waited_for,

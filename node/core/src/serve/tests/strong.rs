@@ -7,16 +7,16 @@ use quorate_wire::{FeedRequest, WriteReply};
 use super::*;
 use crate::{
     message::{
-        fetch::FetchReply,
+        fetch_record::FetchReply,
         gc::{Candidate, GcAction, GcReadiness},
-        range::{RangeKind, ReadRange, Row},
-        strong::{StrongRequest, StrongVote},
+        range_read::{RangeReadPurpose, ReadRange, Row},
+        strong_paxos::{StrongRequest, StrongVote},
     },
     model::{
         gc_epoch::GcEpoch,
         versions::{HlcTimestamp, VersionSet, VersionVector, digest, strong::Round},
     },
-    node::fixture::moving_config,
+    node::fixture::ring_change_config,
     storage::{RecordKey, Table, Write, format, scan::StoreRange},
 };
 
@@ -33,7 +33,7 @@ fn locate(fixture: &Fixture, key: &str) -> (RecordKey, Vec<NodeId>) {
 fn first_owner() -> (Fixture, String) {
     let fixture = with_bucket("strong");
     let mut keys = (0..1_000).map(|number| number.to_string());
-    let key = keys.find(|key| locate(&fixture, key).1[0] == node(1));
+    let key = keys.find(|key| locate(&fixture, key).1[0] == node_id(1));
     (fixture, key.unwrap())
 }
 
@@ -93,7 +93,7 @@ fn get(fixture: &mut Fixture, key: &str) -> u64 {
 /// Responds to the node's only pending read with `state`. Returns the owner that was contacted.
 fn respond_to_fetch(
     fixture: &mut Fixture,
-    state: ReplicaState,
+    state: ReplicaKeyState,
     accepted: bool,
     digest: bool,
 ) -> NodeId {
@@ -162,8 +162,10 @@ fn slow_local_proposal_is_retried_at_another_owner() {
 #[test]
 fn suspended_owner_forwards_strong_write_immediately() {
     let (mut fixture, key) = first_owner();
-    let suspended = fixture.config().with_suspended(&[node(1)], String::new());
-    fixture.adopt(&suspended);
+    let suspended = fixture
+        .config()
+        .with_suspended_members(&[node_id(1)], String::new());
+    fixture.adopt_config(&suspended);
     strong_put(&mut fixture, &key);
     assert_eq!(paxos_requests(&mut fixture), []);
     let (_, (_, write)) = take_forwards(&mut fixture).remove(0);
@@ -185,15 +187,15 @@ fn strong_read_contacts_all_owners_before_write_back() {
     let (mut fixture, key) = first_owner();
     write(&mut fixture, &key, None);
     let get = get(&mut fixture, &key);
-    respond_to_fetch(&mut fixture, ReplicaState::Absent, true, false);
+    respond_to_fetch(&mut fixture, ReplicaKeyState::Absent, true, false);
     assert_eq!(
         paxos_requests(&mut fixture),
         [],
         "the third owner may have it"
     );
-    respond_to_fetch(&mut fixture, ReplicaState::Absent, false, false);
+    respond_to_fetch(&mut fixture, ReplicaKeyState::Absent, false, false);
     let contacted: Vec<NodeId> = fixture.sent.iter().map(|(to, _)| *to).collect();
-    assert!(contacted.contains(&node(2)) && contacted.contains(&node(3)));
+    assert!(contacted.contains(&node_id(2)) && contacted.contains(&node_id(3)));
     grant_all_votes(&mut fixture, &key);
     assert_eq!(fixture.expect_read(get).version, Some(1));
 }
@@ -204,7 +206,7 @@ fn strong_read_overtaken_by_write_reproposes_immediately() {
     let record = write(&mut fixture, &key, None);
     let get = get(&mut fixture, &key);
     for _ in 0..2 {
-        respond_to_fetch(&mut fixture, ReplicaState::Absent, false, false);
+        respond_to_fetch(&mut fixture, ReplicaKeyState::Absent, false, false);
     }
     let (from, (id, _)) = paxos_requests(&mut fixture).remove(0);
     let mut later = decode(&fixture, &key, &record).ballot().unwrap();
@@ -226,12 +228,12 @@ fn strong_read_fetches_value_after_digests_agree() {
     for _ in 0..2 {
         respond_to_fetch(
             &mut fixture,
-            ReplicaState::Present(metadata.clone()),
+            ReplicaKeyState::Present(metadata.clone()),
             true,
             true,
         );
     }
-    respond_to_fetch(&mut fixture, ReplicaState::Present(whole), true, false);
+    respond_to_fetch(&mut fixture, ReplicaKeyState::Present(whole), true, false);
     assert_eq!(
         fixture.expect_read(get).siblings[0].value.as_deref(),
         Some(&b"value"[..])
@@ -241,7 +243,7 @@ fn strong_read_fetches_value_after_digests_agree() {
 #[test]
 fn strong_read_contacts_both_rings_during_ring_change() {
     let (mut fixture, key) = first_owner();
-    fixture.adopt(&moving_config(&fixture.config(), &[1, 2, 4]));
+    fixture.adopt_config(&ring_change_config(&fixture.config(), &[1, 2, 4]));
     get(&mut fixture, &key);
     assert_eq!(take_fetches(&mut fixture).len(), 3);
 }
@@ -290,8 +292,8 @@ fn strong_tombstone_is_reproposed_once_after_failed_gc_vote() {
 #[test]
 fn gc_vote_rejects_strong_state_from_later_epoch() {
     let (mut writer, key) = first_owner();
-    let later = writer.config().with_directories(&[], String::new());
-    writer.adopt(&later);
+    let later = writer.config().with_data_dir_ids(&[], String::new());
+    writer.adopt_config(&later);
     let value = write(&mut writer, &key, None);
     let (mut fixture, _) = first_owner();
     let (record_key, _) = locate(&fixture, &key);
@@ -302,18 +304,18 @@ fn gc_vote_rejects_strong_state_from_later_epoch() {
     };
     let table = Table::Objects;
     let key = record_key.store_key();
-    fixture.write(vec![Write::Put { table, key, value }]);
+    fixture.write_to_disk(vec![Write::Put { table, key, value }]);
     for expected in [false, true] {
         let body = GcMessage::Vote {
             is_second_vote: false,
             epoch: fixture.config().epoch,
-            slot: slot_of(record_key.token),
+            slot: slot_of_token(record_key.token),
             candidates: vec![candidate.clone()],
         };
         fixture.receive(2, Message::Gc { id: RpcId(1), body });
         let (_, (_, response)) = gc_messages(&mut fixture).remove(0);
         assert!(matches!(response, GcMessage::Voted { agreed, .. } if agreed == [expected]));
-        fixture.adopt(&later);
+        fixture.adopt_config(&later);
     }
 }
 
@@ -321,7 +323,7 @@ fn gc_vote_rejects_strong_state_from_later_epoch() {
 fn proposal_behind_hung_disk_read_ends_at_deadline() {
     let (mut fixture, key) = first_owner();
     fixture.holds_reads = true;
-    fixture.hold_disk();
+    fixture.hold_disk_completions();
     fixture.put(&key, |write| {
         write.bucket = "strong".to_owned();
         write.timeout_ms = 1_000;
@@ -333,7 +335,7 @@ fn proposal_behind_hung_disk_read_ends_at_deadline() {
             .node
             .components
             .operations
-            .proposer(&record_key)
+            .strong_key_proposer(&record_key)
             .is_some()
     );
     fixture.advance_ms(1_100);
@@ -342,7 +344,7 @@ fn proposal_behind_hung_disk_read_ends_at_deadline() {
             .node
             .components
             .operations
-            .proposer(&record_key)
+            .strong_key_proposer(&record_key)
             .is_none()
     );
 }
@@ -353,7 +355,7 @@ fn strong_read_returns_value_that_expires_during_consensus() {
     let record = write(&mut fixture, &key, Some(100));
     let get = get(&mut fixture, &key);
     for _ in 0..2 {
-        respond_to_fetch(&mut fixture, ReplicaState::Absent, false, false);
+        respond_to_fetch(&mut fixture, ReplicaKeyState::Absent, false, false);
     }
     // A rejection of the repair makes this node propose the state again.
     let (from, (id, _)) = paxos_requests(&mut fixture).remove(0);
@@ -385,12 +387,12 @@ fn repaired_acceptors() -> ([Fixture; 2], RecordKey) {
             round,
         };
         fixture.receive(2, Message::Strong { id, epoch, request });
-        let copy =
-            fixture
-                .node
-                .shared
-                .cluster
-                .replicate_message(&record_key, id, &record, GcEpoch::ZERO);
+        let copy = fixture.node.shared.cluster.build_replicate_message(
+            &record_key,
+            id,
+            &record,
+            GcEpoch::ZERO,
+        );
         fixture.receive(3, copy);
         fixture
     });
@@ -401,7 +403,7 @@ fn repaired_acceptors() -> ([Fixture; 2], RecordKey) {
 fn repaired_state_is_accepted_unless_higher_round_was_promised() {
     let (fixtures, record_key) = repaired_acceptors();
     let accepted = fixtures.map(|fixture| {
-        let stored = &fixture.table(Table::Objects)[0].1;
+        let stored = &fixture.table_contents(Table::Objects)[0].1;
         let stored = format::decode(&record_key, stored).unwrap();
         assert!(stored.version_set.ballot().is_some());
         stored.vote.unwrap().accepted
@@ -414,11 +416,11 @@ fn repaired_state_is_accepted_unless_higher_round_was_promised() {
 fn strong_query_row_has_digest_only_if_accepted() {
     let (fixtures, record_key) = repaired_acceptors();
     let has_digest = fixtures.map(|mut fixture| {
-        let kind = RangeKind::Items {
+        let kind = RangeReadPurpose::Items {
             collection: record_key.clone(),
             values: true,
         };
-        let page = fixture.own_page(&ReadRange::new(kind, StoreRange::default(), 1));
+        let page = fixture.read_own_page(&ReadRange::new(kind, StoreRange::default(), 1));
         page.unwrap().rows[0].digest.is_some()
     });
     assert_eq!(has_digest, [true, false]);
@@ -446,16 +448,16 @@ fn strong_feed_returns_state_at_least_as_new_as_notifier() {
         ..FeedRequest::default()
     }));
     for read in fixture.take_range_reads() {
-        let listed = Vec::from_iter((read.to == node(2)).then(|| name.clone()));
-        fixture.send_page(&read, Ok(feeds::peer_page(read.to, listed)));
+        let listed = Vec::from_iter((read.to == node_id(2)).then(|| name.clone()));
+        fixture.receive_peer_page(&read, Ok(feeds::peer_page(read.to, listed)));
     }
     // The read asks a majority, and then the third owner.
     for _ in 0..2 {
         for (from, id) in take_fetches(&mut fixture) {
-            let state = if from == node(2) {
-                ReplicaState::Present(record.clone())
+            let state = if from == node_id(2) {
+                ReplicaKeyState::Present(record.clone())
             } else {
-                ReplicaState::Absent
+                ReplicaKeyState::Absent
             };
             let response = Message::Fetched {
                 id,
@@ -471,8 +473,8 @@ fn strong_feed_returns_state_at_least_as_new_as_notifier() {
         }
     }
     grant_all_votes(&mut fixture, &key);
-    let Some(Response::Feed(page)) = fixture.reply(page) else {
-        panic!("{:?}", fixture.reply(page));
+    let Some(Response::Feed(page)) = fixture.reply_for(page) else {
+        panic!("{:?}", fixture.reply_for(page));
     };
     assert_eq!(page.changes[0].version, Some(1));
 }
@@ -480,13 +482,13 @@ fn strong_feed_returns_state_at_least_as_new_as_notifier() {
 #[test]
 fn strong_write_needs_majority_in_both_rings() {
     let (mut fixture, key) = first_owner();
-    fixture.adopt(&moving_config(&fixture.config(), &[1, 2, 4]));
+    fixture.adopt_config(&ring_change_config(&fixture.config(), &[1, 2, 4]));
     let put = strong_put(&mut fixture, &key);
     // Only n3 promises and accepts. With n1, that is a majority of the old owners alone.
     for _ in 0..2 {
         let (_, (id, request)) = paxos_requests(&mut fixture)
             .into_iter()
-            .find(|(to, _)| *to == node(3))
+            .find(|(to, _)| *to == node_id(3))
             .unwrap();
         let vote = if let StrongRequest::Accept { record, .. } = request {
             StrongVote::accepted(decode(&fixture, &key, &record).ballot().unwrap())
@@ -499,7 +501,7 @@ fn strong_write_needs_majority_in_both_rings() {
         };
         fixture.receive(3, Message::StrongVoted { id, vote });
     }
-    assert!(fixture.reply(put).is_none());
+    assert!(fixture.reply_for(put).is_none());
     fixture.advance_ms(500);
     grant_all_votes(&mut fixture, &key);
     fixture.expect_written(put);
@@ -509,12 +511,12 @@ fn strong_write_needs_majority_in_both_rings() {
 fn former_owner_hands_off_superseded_strong_state() {
     let (mut fixture, key) = first_owner();
     write(&mut fixture, &key, None);
-    fixture.adopt(&stable_config(&fixture.config(), &[2, 3, 4]));
-    assert_eq!(fixture.table(Table::Objects).len(), 1);
+    fixture.adopt_config(&stable_config(&fixture.config(), &[2, 3, 4]));
+    assert_eq!(fixture.table_contents(Table::Objects).len(), 1);
     for (owner, id) in fixture.take_handoffs() {
         fixture.ack_handoff(owner, id, WriteAck::Durable, &VersionVector::new());
     }
-    assert_eq!(fixture.table(Table::Objects), []);
+    assert_eq!(fixture.table_contents(Table::Objects), []);
 }
 
 #[test]
@@ -522,8 +524,8 @@ fn former_owner_deletes_bare_promise_without_handoff() {
     let (mut fixture, key) = first_owner();
     strong_put(&mut fixture, &key);
     fixture.advance_ms(10_000);
-    assert_eq!(fixture.table(Table::Objects).len(), 1);
-    fixture.adopt(&stable_config(&fixture.config(), &[2, 3, 4]));
+    assert_eq!(fixture.table_contents(Table::Objects).len(), 1);
+    fixture.adopt_config(&stable_config(&fixture.config(), &[2, 3, 4]));
     assert_eq!(fixture.take_handoffs(), []);
-    assert_eq!(fixture.table(Table::Objects), []);
+    assert_eq!(fixture.table_contents(Table::Objects), []);
 }

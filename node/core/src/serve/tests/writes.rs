@@ -4,7 +4,7 @@ use quorate_wire::Limit;
 
 use super::*;
 use crate::{
-    effect::{api::HostStatus, event::Event},
+    effect::{node_io::HostStatus, observability_event::Event},
     message::WriteAck,
 };
 
@@ -27,10 +27,14 @@ fn is_sent_to(fixture: &mut Fixture, replica: NodeId) -> bool {
 #[test]
 fn ack_survives_config_change_unless_replica_is_suspended() {
     let (mut fixture, holder) = put_with_two_of_three_acks();
-    fixture.adopt(&fixture.config().with_directories(&[], String::new()));
+    fixture.adopt_config(&fixture.config().with_data_dir_ids(&[], String::new()));
     assert!(!is_sent_to(&mut fixture, holder));
     let (mut fixture, holder) = put_with_two_of_three_acks();
-    fixture.adopt(&fixture.config().with_suspended(&[holder], String::new()));
+    fixture.adopt_config(
+        &fixture
+            .config()
+            .with_suspended_members(&[holder], String::new()),
+    );
     assert!(is_sent_to(&mut fixture, holder));
 }
 
@@ -47,7 +51,7 @@ fn write_is_resent_only_after_gc_in_own_slot() {
 /// fallback stores a hint. Returns the node, the fallback, and the owner that the hint is for.
 fn put_with_hint() -> (Fixture, NodeId, NodeId) {
     let mut fixture = Fixture::new(4);
-    fixture.put(&fixture.key(true), |write| {
+    fixture.put(&fixture.key_by_ownership(true), |write| {
         write.w = Some(3);
         write.timeout_ms = 20_000;
     });
@@ -61,7 +65,7 @@ fn put_with_hint() -> (Fixture, NodeId, NodeId) {
 fn rejecting_replica_gets_fallback_unless_overloaded() {
     for (limit, fallbacks) in [(Limit::Unregistered, 1), (Limit::KeyQueue, 0)] {
         let mut fixture = Fixture::new(4);
-        fixture.put(&fixture.key(true), |write| write.w = Some(3));
+        fixture.put(&fixture.key_by_ownership(true), |write| write.w = Some(3));
         for _ in 0..100 {
             for (from, id) in fixture.take_replicates() {
                 let verdict = WriteAck::Overloaded(limit);
@@ -83,9 +87,9 @@ fn fallback_with_counted_hint_is_not_reused() {
 #[test]
 fn fallback_promoted_to_replica_is_sent_record() {
     let (mut fixture, fallback, owner) = put_with_hint();
-    let stays = |number: &usize| [node(1), fallback, owner].contains(&node(*number));
+    let stays = |number: &usize| [node_id(1), fallback, owner].contains(&node_id(*number));
     let members: Vec<usize> = (1..=4).filter(stays).collect();
-    fixture.adopt(&stable_config(&fixture.config(), &members));
+    fixture.adopt_config(&stable_config(&fixture.config(), &members));
     assert!(is_sent_to(&mut fixture, fallback));
 }
 
@@ -93,14 +97,15 @@ fn fallback_promoted_to_replica_is_sent_record() {
 fn coordinating_fallback_counts_own_hint_after_config_change() {
     let mut fixture = Fixture::new(7);
     let cluster = &fixture.node.shared.cluster;
-    let key = fixture.key_with(|record_key, owners| {
-        cluster.fallbacks_for(record_key, node(1))[0] == node(1) && !owners.contains(&node(2))
+    let key = fixture.find_key(|record_key, owners| {
+        cluster.fallbacks_for(record_key, node_id(1))[0] == node_id(1)
+            && !owners.contains(&node_id(2))
     });
     stop_other_owners(&mut fixture, &key);
-    fixture.hold_disk();
-    fixture.adopt(&fixture.config().with_directories(&[], String::new()));
+    fixture.hold_disk_completions();
+    fixture.adopt_config(&fixture.config().with_data_dir_ids(&[], String::new()));
     let put = fixture.put(&key, |write| write.w = Some(1));
-    fixture.release_disk();
+    fixture.release_disk_completions();
     assert_eq!(fixture.expect_written(put).durable_on, ["n1"]);
 }
 
@@ -114,7 +119,7 @@ fn after_failed_read(change: fn(&mut WriteRequest)) -> (Fixture, u64) {
         change(write);
     });
     for (from, id) in take_fetches(&mut fixture) {
-        fixture.receive_from(from, fetch_reply(id, ReplicaState::Unreadable));
+        fixture.receive_from(from, fetch_reply(id, ReplicaKeyState::Unreadable));
     }
     (fixture, put)
 }
@@ -125,13 +130,13 @@ fn failed_pre_read_fails_conditional_write_but_not_retry() {
     fixture.expect_written(retry);
     let (fixture, conditional) = after_failed_read(|write| write.condition = Condition::IfAbsent);
     assert_eq!(fixture.error_code(conditional), "unavailable");
-    assert!(fixture.stored("cart").is_none());
+    assert!(fixture.stored_record("cart").is_none());
 }
 
 #[test]
 fn strict_write_on_full_disk_is_overloaded_if_peers_are_down() {
     let mut fixture = Fixture::new(5);
-    let key = fixture.key(true);
+    let key = fixture.key_by_ownership(true);
     stop_other_owners(&mut fixture, &key);
     fixture.node.handle_host_status(HostStatus {
         disk_low: true,
@@ -195,7 +200,7 @@ fn lww_write_keeps_timestamp_after_slow_pre_read() {
     });
     for _ in 0..5 {
         for (from, id) in take_fetches(&mut fixture) {
-            fixture.receive_from(from, fetch_reply(id, ReplicaState::Absent));
+            fixture.receive_from(from, fetch_reply(id, ReplicaKeyState::Absent));
         }
         for (from, id) in fixture.take_replicates() {
             fixture.ack_durable(from, id);
@@ -210,7 +215,7 @@ fn hot_key(key_queue_max: usize) -> (Fixture, Vec<u64>) {
     let limits = &mut fixture.node.shared.cluster.limits;
     limits.key_writes_max = 4;
     limits.key_queue_max = key_queue_max;
-    fixture.hold_disk();
+    fixture.hold_disk_completions();
     let puts = (0..50).map(|_| fixture.put("cart", |_| ())).collect();
     (fixture, puts)
 }
@@ -223,10 +228,10 @@ fn hot_key_puts_share_disk_write_and_do_not_block_reads() {
     fixture.cancel(puts[49]);
     assert_eq!(fixture.error_code(puts[49]), "unavailable");
     for _ in 0..4 {
-        fixture.release_one();
+        fixture.release_one_completion();
     }
-    assert!(fixture.reply(puts[4]).is_none());
-    fixture.release_one();
+    assert!(fixture.reply_for(puts[4]).is_none());
+    fixture.release_one_completion();
     for put in &puts[..49] {
         fixture.expect_written(*put);
     }
@@ -237,7 +242,7 @@ fn hot_key_puts_share_disk_write_and_do_not_block_reads() {
 #[test]
 fn hot_key_with_full_queue_rejects_no_put() {
     let (mut fixture, puts) = hot_key(10);
-    fixture.release_disk();
+    fixture.release_disk_completions();
     for put in puts {
         fixture.expect_written(put);
     }

@@ -5,11 +5,12 @@ use std::sync::Arc;
 use quorate_wire::{Condition, ErrorBody, UpdateKind, WriteRequest, frame::VALUE_BYTES_MAX};
 
 use super::{
-    CommonWriteFields, ValidWrite, WriteSource, invalid, validate_eventual, validate_strong,
+    CommonWriteFields, ValidWrite, WriteSource, invalid_argument_error, validate_eventual,
+    validate_strong,
 };
 use crate::{
     model::versions::{
-        mode::{WriteEffect, restore::RestorePayload},
+        mode::{WriteEffect, backup_restore::RestorePayload},
         strong::apply,
     },
     runtime::context::Cx,
@@ -24,7 +25,7 @@ pub(super) fn check_request(
     match (source, &request.restore) {
         (WriteSource::Restore, Some(_)) => {}
         (WriteSource::Restore, None) | (WriteSource::Put | WriteSource::Delete, Some(_)) => {
-            return Err(invalid(
+            return Err(invalid_argument_error(
                 "the field `restore` is required in a restore, and invalid in other writes",
             ));
         }
@@ -34,7 +35,9 @@ pub(super) fn check_request(
     }
     let bucket = cx.cluster.catalogue.find(&request.bucket)?;
     if request.guard.is_none() {
-        return Err(invalid("a restore needs a guard with the id of its bucket"));
+        return Err(invalid_argument_error(
+            "a restore needs a guard with the id of its bucket",
+        ));
     }
     let is_conditional = request.condition != Condition::None || request.if_version.is_some();
     if request.value.is_none()
@@ -42,13 +45,13 @@ pub(super) fn check_request(
         || is_conditional
         || request.ttl_ms > Some(0)
     {
-        return Err(invalid(
+        return Err(invalid_argument_error(
             "a restore needs a value, and cannot have an update, a condition or a ttl",
         ));
     }
     // The bucket's ttl does not apply, and a fallback cannot tell whether the key is unchanged.
     request.ttl_ms = Some(0);
-    request.sloppy = bucket.rules().has_tunable_quorums().then_some(false);
+    request.sloppy = bucket.mode_rules().has_tunable_quorums().then_some(false);
     Ok(())
 }
 
@@ -67,7 +70,7 @@ pub(super) fn validate(
         issued_ms,
         parts.timing.retry,
     )?;
-    if parts.bucket.rules().uses_consensus() {
+    if parts.bucket.mode_rules().uses_consensus() {
         let mut write = validate_strong(parts, request, source)?;
         write.command.value_bytes_max = VALUE_BYTES_MAX;
         if request.context.is_none() {

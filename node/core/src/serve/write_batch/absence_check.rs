@@ -2,7 +2,7 @@
 //!
 //! One scan of the keys' range covers all of them if the range holds few records. Scanning a dense range for
 //! every batch would take quadratic time, so the scan is limited, and one multi-key read checks the remaining
-//! keys. A [range tracker](crate::replica::absence_proof) detects concurrent writes.
+//! keys. A [range tracker](crate::replica::absent_key_tracking) detects concurrent writes.
 
 use bytes::Bytes;
 use quorate_gossip::Instant;
@@ -10,13 +10,13 @@ use quorate_ring::NodeId;
 use quorate_wire::BATCH_WRITES_MAX;
 
 use crate::{
-    effect::{notice::Notice, outbox::ScanPurpose},
-    message::{Message, RpcId, TrafficClass, fetch::FindAbsent},
+    effect::{internal_message::OperationNotice, outbox::ScanPurpose},
+    message::{Message, RpcId, TrafficClass, fetch_record::FindAbsentKeys},
     model::key::successor,
-    replica::{OpHandle, absence_proof::RangeTracker},
+    replica::{OpHandle, absent_key_tracking::RangeWriteTracker},
     runtime::{
         context::Cx,
-        operation::{Flow, Input, Operation, Operations},
+        operation_table::{Flow, Input, Operation, Operations},
     },
     storage::{
         Command, RecordKey, Table,
@@ -35,7 +35,7 @@ pub(super) struct AbsenceCheck {
     /// Each key with its store key, in ascending order.
     keys: Vec<(RecordKey, Bytes)>,
     range: StoreRange,
-    watch: RangeTracker,
+    tracker: RangeWriteTracker,
     /// How many of the first keys the scan has covered.
     scanned: usize,
     /// The store keys that may have a record. The values are not used.
@@ -44,13 +44,13 @@ pub(super) struct AbsenceCheck {
 
 impl AbsenceCheck {
     /// Starts the scan. Returns `None` if this node does not count for read quorums, or the keys violate the
-    /// requirements of [`FindAbsent`].
+    /// requirements of [`FindAbsentKeys`].
     pub(super) fn start(cx: &mut Cx<'_>, handle: OpHandle, keys: Vec<RecordKey>) -> Option<Self> {
         let is_valid = keys.len() <= BATCH_WRITES_MAX
             && keys.is_sorted_by(|left, right| left < right && left.bucket == right.bucket);
         let first = keys
             .first()
-            .filter(|_| is_valid && cx.replica.counts_for_reads())?;
+            .filter(|_| is_valid && cx.replica.counts_for_read_quorum())?;
         let range = StoreRange {
             start: first.store_key(),
             end: successor(&keys.last()?.store_key()),
@@ -66,13 +66,14 @@ impl AbsenceCheck {
                 SCAN_BYTES,
             )
         };
-        let watch = cx.replica.track_range(range.clone());
+        let tracker = cx.replica.track_writes_in_range(range.clone());
         let scan = Command::Scan {
             io_id: cx.out.new_io_id(),
             table: Table::Objects,
             bounds,
         };
-        cx.out.scan(ScanPurpose::ExistingRecords(handle), scan);
+        cx.out
+            .queue_store_scan(ScanPurpose::ExistingRecords(handle), scan);
         let keys = keys.into_iter().map(|key| {
             let store_key = key.store_key();
             (key, store_key)
@@ -81,15 +82,15 @@ impl AbsenceCheck {
             handle,
             keys: keys.collect(),
             range,
-            watch,
+            tracker,
             scanned: 0,
             present_keys: Vec::new(),
         })
     }
 
     /// Handles a result of the store. Returns true if it completes the lookup.
-    pub(super) fn on_notice(&mut self, cx: &mut Cx<'_>, notice: Notice) -> bool {
-        if let Notice::ScanPage { records, more, .. } = notice {
+    pub(super) fn on_store_result(&mut self, cx: &mut Cx<'_>, notice: OperationNotice) -> bool {
+        if let OperationNotice::ScanPage { records, more, .. } = notice {
             // Ignore the scan if the store has gaps: it misses lost records, which may be refilled soon.
             if let Ok(records) = records
                 && cx.cluster.gaps.is_empty()
@@ -110,10 +111,11 @@ impl AbsenceCheck {
                         .collect(),
                     background: false,
                 };
-                cx.out.scan(ScanPurpose::ExistingRecords(self.handle), read);
+                cx.out
+                    .queue_store_scan(ScanPurpose::ExistingRecords(self.handle), read);
                 return false;
             }
-        } else if let Notice::Records(values) = notice {
+        } else if let OperationNotice::Records(values) = notice {
             for (position, (_, key)) in self.keys[self.scanned..].iter().enumerate() {
                 if !matches!(values.get(position), Some(Ok(None))) {
                     self.present_keys.push((key.clone(), Bytes::new()));
@@ -125,7 +127,7 @@ impl AbsenceCheck {
         let found = std::mem::take(&mut self.present_keys);
         cx.replica
             .range_trackers
-            .on_range_scanned(&self.watch, &self.range, &found);
+            .on_range_scanned(&self.tracker, &self.range, &found);
         true
     }
 
@@ -133,24 +135,26 @@ impl AbsenceCheck {
     /// call.
     pub(super) fn prove_absent(&self, cx: &mut Cx<'_>, position: usize) -> bool {
         let (key, store_key) = &self.keys[position];
-        cx.replica.counts_for_reads()
-            && cx.replica.has_no_state_for(key)
-            && cx
-                .replica
-                .range_trackers
-                .prove_absent(&self.watch, &cx.cluster.gaps, key, store_key)
+        cx.replica.counts_for_read_quorum()
+            && cx.replica.has_no_in_memory_state(key)
+            && cx.replica.range_trackers.prove_absent(
+                &self.tracker,
+                &cx.cluster.gaps,
+                key,
+                store_key,
+            )
     }
 }
 
 /// Starts an absence check for the coordinator of a write batch.
-pub(crate) fn serve(
+pub(crate) fn serve_peer_request(
     cx: &mut Cx<'_>,
     operations: &mut Operations,
     coordinator: NodeId,
     id: RpcId,
-    request: FindAbsent,
+    request: FindAbsentKeys,
 ) {
-    let handle = cx.out.new_handle();
+    let handle = cx.out.new_op_handle();
     if operations.handles_of_type::<AbsenceCheckOp>().len() < cx.limits.scans_max
         && let Some(lookup) = AbsenceCheck::start(cx, handle, request.keys)
     {
@@ -188,8 +192,8 @@ impl Operation for AbsenceCheckOp {
         let mut absent = Vec::new();
         match input {
             Input::Notice(notice) => {
-                if !self.lookup.on_notice(cx, notice) {
-                    return self.wait();
+                if !self.lookup.on_store_result(cx, notice) {
+                    return self.wait_for_next_timeout();
                 }
                 for (position, (key, _)) in self.lookup.keys.iter().enumerate() {
                     absent.push(self.lookup.prove_absent(cx, position));
@@ -200,7 +204,9 @@ impl Operation for AbsenceCheckOp {
             }
             // Report no key as absent. After a ring change, a key may merely have moved away.
             Input::ConfigChanged | Input::Timeout => {}
-            Input::Reply(_) | Input::Cancel | Input::GcEpochRaised => return self.wait(),
+            Input::Reply(_) | Input::Cancel | Input::GcEpochRaised => {
+                return self.wait_for_next_timeout();
+            }
         }
         cx.out.send(
             self.coordinator,
@@ -213,7 +219,7 @@ impl Operation for AbsenceCheckOp {
         Flow::Finished
     }
 
-    fn wait(&self) -> Flow {
+    fn wait_for_next_timeout(&self) -> Flow {
         Flow::WaitUntil(self.deadline)
     }
 }

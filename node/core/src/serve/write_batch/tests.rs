@@ -15,13 +15,13 @@ use super::*;
 use crate::{
     message::{Message, RpcId, handoff::HandoffReceipt},
     model::versions::VersionVector,
-    node::fixture::{Fixture, moving_config, node},
+    node::fixture::{Fixture, node_id, ring_change_config},
     storage::Command,
 };
 
 fn cluster() -> Fixture {
     let mut fixture = Fixture::new(3);
-    fixture.adopt(&fixture.config().with_version(ClusterVersion::V2));
+    fixture.adopt_config(&fixture.config().with_version(ClusterVersion::V2));
     fixture.sent.clear();
     fixture.store_log = Some(Vec::new());
     fixture
@@ -53,7 +53,7 @@ fn respond_to_lookups(fixture: &mut Fixture, present_key: &str) {
     for (peer, (id, keys)) in lookups {
         let absent = keys
             .iter()
-            .map(|key| peer != node(3) || key.key != present_key)
+            .map(|key| peer != node_id(3) || key.key != present_key)
             .collect();
         fixture.receive_from(peer, Message::FoundAbsent { id, absent });
     }
@@ -68,7 +68,7 @@ fn respond_to_copies(fixture: &mut Fixture, rejected: &str) {
     assert_eq!(copies.len(), 2);
     for (peer, (id, records)) in copies {
         let verdicts = records.iter().map(|sent| {
-            let fails = peer == node(3) && sent.key.key == rejected;
+            let fails = peer == node_id(3) && sent.key.key == rejected;
             (
                 if fails {
                     WriteAck::Failed(String::new())
@@ -87,7 +87,7 @@ fn respond_to_copies(fixture: &mut Fixture, rejected: &str) {
 }
 
 fn outcomes(fixture: &Fixture, request: u64) -> &[BatchWriteOutcome] {
-    match fixture.reply(request) {
+    match fixture.reply_for(request) {
         Some(Response::WriteBatch(reply)) => &reply.outcomes,
         other => panic!("{other:?}"),
     }
@@ -125,7 +125,7 @@ fn replica_stores_batch_without_reads_and_keeps_concurrent_write() {
         .map(|number| number.to_string())
         .map(|key| HandoffRecord {
             key: fixture.record_key(&key),
-            record: fixture.record(&key, "paged"),
+            record: fixture.peer_record(&key, "paged"),
             hash: None,
             gc_epoch: GcEpoch::ZERO,
         });
@@ -138,7 +138,7 @@ fn replica_stores_batch_without_reads_and_keeps_concurrent_write() {
         Message::FindAbsent {
             id,
             epoch,
-            request: FindAbsent { keys },
+            request: FindAbsentKeys { keys },
         },
     );
     fixture.put("7", |_| {});
@@ -152,7 +152,12 @@ fn replica_stores_batch_without_reads_and_keeps_concurrent_write() {
     );
     assert_eq!(commands(&fixture), ["scan", "write", "write"]);
     assert_eq!(
-        fixture.stored("7").unwrap().version_set.siblings().count(),
+        fixture
+            .stored_record("7")
+            .unwrap()
+            .version_set
+            .siblings()
+            .count(),
         2
     );
 }
@@ -161,7 +166,7 @@ fn replica_stores_batch_without_reads_and_keeps_concurrent_write() {
 fn batch_in_dense_key_range_costs_one_extra_read() {
     let mut fixture = cluster();
     for key in (128..1_000).map(|number| number.to_string()) {
-        fixture.store_raw(&key, fixture.record(&key, "old"));
+        fixture.store_raw(&key, fixture.peer_record(&key, "old"));
     }
     let request = fixture.request(Request::WriteBatch(batch(256)));
     respond_to_lookups(&mut fixture, "");
@@ -213,7 +218,7 @@ fn ring_change_ends_batch_with_unknown_outcome() {
     let mut fixture = cluster();
     let request = fixture.request(Request::WriteBatch(batch(1)));
     respond_to_lookups(&mut fixture, "");
-    fixture.adopt(&moving_config(&fixture.config(), &[1, 2, 3, 4]));
+    fixture.adopt_config(&ring_change_config(&fixture.config(), &[1, 2, 3, 4]));
     respond_to_copies(&mut fixture, "");
     assert_eq!(outcomes(&fixture, request), [Unknown]);
 }

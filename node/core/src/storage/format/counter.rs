@@ -17,7 +17,7 @@ use crate::model::versions::{
     codec::{Malformed, Reader, put_count, put_signed, put_varint},
     counter::{
         CompactedBase, CompactionRound, Counter, Increment, IncrementCopies, RecentIncrement,
-        Shard, ShardTotal, WindowEnd,
+        Shard, ShardTotal, TtlWindowEnd,
     },
 };
 
@@ -31,7 +31,7 @@ pub(super) fn estimated_size(counter: &Counter) -> usize {
     shards + 40 * counter.duplicates.len() + 20 * counter.base.actors.len() + 40
 }
 
-pub(super) fn put(out: &mut BytesMut, counter: &Counter) {
+pub(super) fn put_counter(out: &mut BytesMut, counter: &Counter) {
     put_count(out, counter.shards.len());
     for (actor, shard) in &counter.shards {
         put_actor(out, *actor);
@@ -50,7 +50,7 @@ pub(super) fn put(out: &mut BytesMut, counter: &Counter) {
     let base = &counter.base;
     put_count(out, base.sums.len());
     for (end, sum) in &base.sums {
-        put_window_end(out, *end);
+        put_ttl_window_end(out, *end);
         put_signed(out, *sum);
     }
     put_count(out, base.actors.len());
@@ -61,18 +61,18 @@ pub(super) fn put(out: &mut BytesMut, counter: &Counter) {
         put_varint(out, round.number);
     }
     put_varint(out, counter.deleted_ms);
-    put_window_end(out, counter.expired_until);
+    put_ttl_window_end(out, counter.expired_until);
 }
 
-pub(super) fn read(reader: &mut Reader<'_>) -> Result<Counter, Malformed> {
+pub(super) fn read_counter(reader: &mut Reader<'_>) -> Result<Counter, Malformed> {
     let shards = read_list(reader, ACTOR_BYTES, |reader| {
         Ok((read_actor(reader)?, read_shard(reader)?))
     })?;
     let duplicates = read_list(reader, INCREMENT_BYTES, |reader| {
-        Ok((read_increment(reader)?, read_duplicate(reader)?))
+        Ok((read_increment(reader)?, read_duplicate_increment(reader)?))
     })?;
     let sums = read_list(reader, 2, |reader| {
-        Ok((read_window_end(reader)?, reader.signed()?))
+        Ok((read_ttl_window_end(reader)?, reader.read_signed()?))
     })?;
     let actors = read_list(reader, ACTOR_BYTES, read_actor)?;
     let upto_ms = reader.varint()?;
@@ -94,7 +94,7 @@ pub(super) fn read(reader: &mut Reader<'_>) -> Result<Counter, Malformed> {
         voted_round: read_compaction_round(reader)?,
         base_deleted: read_compaction_round(reader)?,
         deleted_ms: reader.varint()?,
-        expired_until: read_window_end(reader)?,
+        expired_until: read_ttl_window_end(reader)?,
     })
 }
 
@@ -103,7 +103,7 @@ fn put_shard(out: &mut BytesMut, shard: &Shard) {
         put_varint(out, tally.n);
         put_signed(out, tally.total);
     }
-    put_window_end(out, shard.window_end);
+    put_ttl_window_end(out, shard.window_end);
     put_varint(out, shard.dedup_horizon_ms);
     put_count(out, shard.recent.len());
     let mut before = (0, 0);
@@ -118,19 +118,19 @@ fn put_shard(out: &mut BytesMut, shard: &Shard) {
 fn read_shard(reader: &mut Reader<'_>) -> Result<Shard, Malformed> {
     let mut tally = || {
         let n = reader.varint()?;
-        let total = reader.signed()?;
+        let total = reader.read_signed()?;
         Ok(ShardTotal { n, total })
     };
     let current = tally()?;
     let deleted = tally()?;
-    let end = read_window_end(reader)?;
+    let window_end = read_ttl_window_end(reader)?;
     let dedup_horizon_ms = reader.varint()?;
     let mut n = 0_u64;
     let mut at_ms = 0_u64;
     let recent = read_list(reader, INCREMENT_BYTES, |reader| {
         n = n.checked_add(reader.varint()?).ok_or(Malformed)?;
         let increment = read_increment(reader)?;
-        at_ms = at_ms.wrapping_add_signed(reader.signed()?);
+        at_ms = at_ms.wrapping_add_signed(reader.read_signed()?);
         Ok(RecentIncrement {
             n,
             increment,
@@ -140,14 +140,14 @@ fn read_shard(reader: &mut Reader<'_>) -> Result<Shard, Malformed> {
     let shard = Shard {
         current,
         deleted,
-        window_end: end,
+        window_end,
         recent: recent.into(),
         dedup_horizon_ms,
     };
     (current.n > 0).then_some(shard).ok_or(Malformed)
 }
 
-fn read_duplicate(reader: &mut Reader<'_>) -> Result<IncrementCopies, Malformed> {
+fn read_duplicate_increment(reader: &mut Reader<'_>) -> Result<IncrementCopies, Malformed> {
     let at_ms = reader.varint()?;
     let dots = read_list(reader, ACTOR_BYTES, |reader| {
         let actor = read_actor(reader)?;
@@ -167,7 +167,7 @@ fn read_list<'a, T>(
     bytes: usize,
     mut item: impl FnMut(&mut Reader<'a>) -> Result<T, Malformed>,
 ) -> Result<Vec<T>, Malformed> {
-    let count = reader.count(bytes)?;
+    let count = reader.read_count(bytes)?;
     let mut items = Vec::with_capacity(count);
     for _ in 0..count {
         items.push(item(reader)?);
@@ -181,18 +181,18 @@ fn put_actor(out: &mut BytesMut, actor: Actor) {
 }
 
 fn read_actor(reader: &mut Reader<'_>) -> Result<Actor, Malformed> {
-    let uuid = NodeUuid::new(u128::from_be_bytes(reader.array()?));
+    let uuid = NodeUuid::new(u128::from_be_bytes(reader.read_array()?));
     let epoch = reader.varint()?;
     Ok(Actor { uuid, epoch })
 }
 
-fn put_window_end(out: &mut BytesMut, end: WindowEnd) {
+fn put_ttl_window_end(out: &mut BytesMut, end: TtlWindowEnd) {
     // Most increments never expire. This encoding stores that in one byte.
     put_varint(out, end.0.wrapping_add(1));
 }
 
-fn read_window_end(reader: &mut Reader<'_>) -> Result<WindowEnd, Malformed> {
-    Ok(WindowEnd(reader.varint()?.wrapping_sub(1)))
+fn read_ttl_window_end(reader: &mut Reader<'_>) -> Result<TtlWindowEnd, Malformed> {
+    Ok(TtlWindowEnd(reader.varint()?.wrapping_sub(1)))
 }
 
 fn put_increment(out: &mut BytesMut, increment: Increment) {
@@ -201,8 +201,8 @@ fn put_increment(out: &mut BytesMut, increment: Increment) {
 }
 
 fn read_increment(reader: &mut Reader<'_>) -> Result<Increment, Malformed> {
-    let op = OpHash::from_bytes(reader.array()?);
-    let amount = reader.signed()?;
+    let op = OpHash::from_bytes(reader.read_array()?);
+    let amount = reader.read_signed()?;
     Ok(Increment { op, amount })
 }
 

@@ -18,18 +18,18 @@ use crate::model::{
         Dot, VersionVector,
         codec::{self, Malformed, Reader},
         mode::document::{
+            resolved_view::DocumentSize,
             state::{
-                Content, Document, EntryOrigin, Expiry, Field, FieldEntry, OmittedFields,
+                DeltaOmittedFields, Document, EntryOrigin, Expiry, Field, FieldContent, FieldEntry,
                 RequestTag,
             },
-            view::DocumentSize,
         },
     },
 };
 
-const OBJECT: u8 = 0;
-const LEAF: u8 = 1;
-const EXPIRED: u8 = 2;
+const KIND_OBJECT: u8 = 0;
+const KIND_LEAF: u8 = 1;
+const KIND_EXPIRED: u8 = 2;
 const IS_SUPERSEDED: u8 = 4;
 const HAS_ORIGIN: u8 = 8;
 const HAS_EXPIRY: u8 = 16;
@@ -40,10 +40,10 @@ const FIELD_OVERHEAD_BYTES: usize = 14;
 
 /// Estimates how much longer the encoding is than the document's JSON text.
 pub(super) fn estimated_overhead(document: &Document) -> usize {
-    DocumentSize::of(&document.root).fields * FIELD_OVERHEAD_BYTES
+    DocumentSize::measure(&document.root).fields * FIELD_OVERHEAD_BYTES
 }
 
-pub(super) fn put(out: &mut BytesMut, document: &Document, vector: &VersionVector) {
+pub(super) fn put_document(out: &mut BytesMut, document: &Document, vector: &VersionVector) {
     if let Some(omitted) = document.omitted {
         out.put_u64_le(omitted.hash);
         put_expiry(out, omitted.expiry);
@@ -64,15 +64,15 @@ pub(super) fn put(out: &mut BytesMut, document: &Document, vector: &VersionVecto
 }
 
 /// Decodes a document. `reader` must read from `record`, so that names and values can share its buffer.
-pub(super) fn read(
+pub(super) fn read_document(
     reader: &mut Reader<'_>,
     record: &Bytes,
     vector: &VersionVector,
     is_partial: bool,
 ) -> Result<Document, Malformed> {
     let omitted = if is_partial {
-        Some(OmittedFields {
-            hash: u64::from_le_bytes(reader.array()?),
+        Some(DeltaOmittedFields {
+            hash: u64::from_le_bytes(reader.read_array()?),
             expiry: read_expiry(reader)?,
         })
     } else {
@@ -110,8 +110,8 @@ fn put_text(out: &mut BytesMut, text: &[u8]) {
 }
 
 fn read_text(reader: &mut Reader<'_>, record: &Bytes) -> Result<Bytes, Malformed> {
-    let length = reader.count(1)?;
-    Ok(record.slice_ref(reader.slice(length)?))
+    let length = reader.read_count(1)?;
+    Ok(record.slice_ref(reader.read_slice(length)?))
 }
 
 /// State for encoding each field entry relative to the record's version vector and the previous entry.
@@ -128,21 +128,21 @@ impl<'a> EntryCodec<'a> {
         Self {
             vector,
             last_origin: None,
-            last_expiry: Expiry::UNSET,
+            last_expiry: Expiry::NO_EXPIRY,
             is_partial: false,
         }
     }
 
-    fn date_ms(&self) -> u64 {
+    fn previous_entry_time_ms(&self) -> u64 {
         self.last_origin.map_or(0, |origin| origin.date_ms)
     }
 
     /// Returns the flags of the next entry, and makes it the previous one.
-    fn next_flags(&mut self, entry: &FieldEntry) -> u8 {
+    fn next_entry_flags(&mut self, entry: &FieldEntry) -> u8 {
         let content = match entry.content {
-            Content::Object => OBJECT,
-            Content::Leaf(_) => LEAF,
-            Content::Expired => EXPIRED,
+            FieldContent::Object => KIND_OBJECT,
+            FieldContent::Leaf(_) => KIND_LEAF,
+            FieldContent::Expired => KIND_EXPIRED,
         };
         let flags = content
             | (IS_SUPERSEDED * u8::from(entry.is_superseded))
@@ -155,14 +155,14 @@ impl<'a> EntryCodec<'a> {
     }
 
     fn put_entry(&mut self, out: &mut BytesMut, entry: &FieldEntry) {
-        let previous_ms = self.date_ms();
-        let flags = self.next_flags(entry);
+        let previous_ms = self.previous_entry_time_ms();
+        let flags = self.next_entry_flags(entry);
         out.put_u8(flags);
         if flags & HAS_ORIGIN != 0 {
             let EntryOrigin { dot, tag, date_ms } = entry.origin;
             let index = self
                 .vector
-                .position(dot.actor)
+                .search_actor(dot.actor)
                 .expect("a record's version vector covers its fields");
             codec::put_count(out, index);
             codec::put_varint(out, self.vector.entries()[index].1 - dot.n);
@@ -172,7 +172,7 @@ impl<'a> EntryCodec<'a> {
         if flags & HAS_EXPIRY != 0 {
             put_expiry(out, entry.expiry);
         }
-        if let Content::Leaf(text) = &entry.content {
+        if let FieldContent::Leaf(text) = &entry.content {
             put_text(out, text);
         }
         if flags & HAS_SUPERSEDED_TAGS != 0 {
@@ -199,7 +199,7 @@ impl<'a> EntryCodec<'a> {
             field.entries.push(self.read_entry(reader, record)?);
         }
         if shape % 2 == 1 {
-            let count = reader.count(2)?;
+            let count = reader.read_count(2)?;
             if count == 0 || depth > DEPTH_MAX {
                 return Err(Malformed);
             }
@@ -224,7 +224,7 @@ impl<'a> EntryCodec<'a> {
         reader: &mut Reader<'_>,
         record: &Bytes,
     ) -> Result<FieldEntry, Malformed> {
-        let flags = reader.byte()?;
+        let flags = reader.read_byte()?;
         let origin = match flags & HAS_ORIGIN {
             0 => self.last_origin.ok_or(Malformed)?,
             _ => self.read_origin(reader)?,
@@ -235,16 +235,17 @@ impl<'a> EntryCodec<'a> {
         };
         let content = match flags & !(IS_SUPERSEDED | HAS_ORIGIN | HAS_EXPIRY | HAS_SUPERSEDED_TAGS)
         {
-            OBJECT => Content::Object,
-            LEAF => Content::Leaf(read_text(reader, record)?),
-            EXPIRED => Content::Expired,
+            KIND_OBJECT => FieldContent::Object,
+            KIND_LEAF => FieldContent::Leaf(read_text(reader, record)?),
+            KIND_EXPIRED => FieldContent::Expired,
             _ => return Err(Malformed),
         };
         let hidden = match flags & HAS_SUPERSEDED_TAGS {
             0 => 0,
-            _ => reader.count(8)?,
+            _ => reader.read_count(8)?,
         };
-        let hides = (0..hidden).map(|_| reader.array().map(u64::from_le_bytes).map(RequestTag));
+        let hides =
+            (0..hidden).map(|_| reader.read_array().map(u64::from_le_bytes).map(RequestTag));
         let entry = FieldEntry {
             origin,
             content,
@@ -252,7 +253,7 @@ impl<'a> EntryCodec<'a> {
             is_superseded: flags & IS_SUPERSEDED != 0,
             supersedes: hides.collect::<Result<_, _>>()?,
         };
-        (self.next_flags(&entry) == flags)
+        (self.next_entry_flags(&entry) == flags)
             .then_some(entry)
             .ok_or(Malformed)
     }
@@ -266,8 +267,10 @@ impl<'a> EntryCodec<'a> {
             .ok_or(Malformed)?;
         Ok(EntryOrigin {
             dot: Dot { actor, n },
-            tag: RequestTag(u64::from_le_bytes(reader.array()?)),
-            date_ms: self.date_ms().wrapping_add_signed(reader.signed()?),
+            tag: RequestTag(u64::from_le_bytes(reader.read_array()?)),
+            date_ms: self
+                .previous_entry_time_ms()
+                .wrapping_add_signed(reader.read_signed()?),
         })
     }
 }

@@ -13,16 +13,16 @@ use crate::model::versions::{
 
 /// Minimum and typical encoded size, in bytes, of a recent operation in a strong key's record.
 const OP_BYTES_MIN: usize = OpHash::BYTES + 4 + 1 + 1;
-const OP_BYTES: usize = OP_BYTES_MIN + 8 + 2;
+const OP_BYTES_TYPICAL: usize = OP_BYTES_MIN + 8 + 2;
 const VOTE_BYTES: usize = 1 + 8 + 16 + 3;
 /// The byte that encodes the outcome of a successful operation. Lower values are `OpRejection` codes.
-const APPLIED: u8 = 0x80;
+const OUTCOME_APPLIED: u8 = 0x80;
 /// The byte that encodes the outcome of a successful increment. The encoded operation then ends with
 /// the resulting number.
-const INCREMENTED: u8 = 0x81;
+const OUTCOME_INCREMENTED: u8 = 0x81;
 /// Flag in an encoded operation's outcome byte: its ballot hash is omitted, because it equals the
 /// previous operation's.
-const SAME_BALLOT: u8 = 0x40;
+const FLAG_SAME_BALLOT: u8 = 0x40;
 
 /// A replica's Paxos acceptor state for a strong key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,7 +36,7 @@ pub struct AcceptorState {
 
 /// Returns the approximate size in bytes of a strong key's encoded state and Paxos vote.
 pub(super) fn estimated_size(strong: &StrongState) -> usize {
-    48 + OP_BYTES * (strong.ops.len() + strong.writer_table.len()) + VOTE_BYTES
+    48 + OP_BYTES_TYPICAL * (strong.ops.len() + strong.writer_table.len()) + VOTE_BYTES
 }
 
 /// Returns how many of a key's oldest operations go into its separately stored segment. The segment changes
@@ -63,7 +63,8 @@ pub(super) fn encode_op_segment(strong: &StrongState) -> Bytes {
             OpOutcome::Applied { version, .. } => Some(version),
             OpOutcome::Rejected(_) => None,
         });
-    let mut out = BytesMut::with_capacity(16 + OP_BYTES * (ops.len() + strong.writer_table.len()));
+    let mut out =
+        BytesMut::with_capacity(16 + OP_BYTES_TYPICAL * (ops.len() + strong.writer_table.len()));
     codec::put_varint(&mut out, version.unwrap_or(0));
     codec::put_varint(&mut out, sent_ms);
     put_ops(&mut out, ops, version.unwrap_or(0), sent_ms);
@@ -91,11 +92,11 @@ fn put_ops(out: &mut BytesMut, ops: &[RecordedOp], newest_version: u64, newest_m
     for recorded in ops {
         let outcome = match recorded.outcome {
             OpOutcome::Rejected(why) => why as u8,
-            OpOutcome::Applied { number: None, .. } => APPLIED,
-            OpOutcome::Applied { .. } => INCREMENTED,
+            OpOutcome::Applied { number: None, .. } => OUTCOME_APPLIED,
+            OpOutcome::Applied { .. } => OUTCOME_INCREMENTED,
         };
         let same = before.replace(recorded.ballot_hash) == Some(recorded.ballot_hash);
-        out.put_u8(outcome | if same { SAME_BALLOT } else { 0 });
+        out.put_u8(outcome | if same { FLAG_SAME_BALLOT } else { 0 });
         if !same {
             out.put_u64_le(recorded.ballot_hash);
         }
@@ -121,13 +122,13 @@ pub(super) fn read_strong(
     let modified_ms = reader.varint()?;
     let dedup_horizon_ms = reader.varint()?;
     let mut ops = Vec::new();
-    let mut writers = Arc::default();
+    let mut writer_table = Arc::default();
     if !segment.is_empty() {
         let mut segment = Reader::new(segment);
         let version = segment.varint()?;
         let sent_ms = segment.varint()?;
         ops = read_ops(&mut segment, version, sent_ms)?;
-        writers = read_ops(&mut segment, version, sent_ms)?.into();
+        writer_table = read_ops(&mut segment, version, sent_ms)?.into();
         segment.expect_end()?;
     }
     let older = ops.len();
@@ -138,7 +139,7 @@ pub(super) fn read_strong(
     Ok(StrongState {
         version,
         ops,
-        writer_table: writers,
+        writer_table,
         dedup_horizon_ms,
         modified_ms,
     })
@@ -149,27 +150,27 @@ fn read_ops(
     newest_version: u64,
     newest_ms: u64,
 ) -> Result<Vec<RecordedOp>, Malformed> {
-    let count = reader.count(OP_BYTES_MIN)?;
+    let count = reader.read_count(OP_BYTES_MIN)?;
     let mut ops: Vec<RecordedOp> = Vec::with_capacity(count);
     for _ in 0..count {
-        let code = reader.byte()?;
+        let code = reader.read_byte()?;
         let before = ops.last().map(|recorded| recorded.ballot_hash);
-        let ballot_hash = if code & SAME_BALLOT != 0 {
+        let ballot_hash = if code & FLAG_SAME_BALLOT != 0 {
             before.ok_or(Malformed)?
         } else {
-            let ballot_hash = u64::from_le_bytes(reader.array()?);
+            let ballot_hash = u64::from_le_bytes(reader.read_array()?);
             (before != Some(ballot_hash))
                 .then_some(ballot_hash)
                 .ok_or(Malformed)?
         };
-        let op = OpHash::from_bytes(reader.array()?);
-        let request_hash = u32::from_le_bytes(reader.array()?);
+        let op = OpHash::from_bytes(reader.read_array()?);
+        let request_hash = u32::from_le_bytes(reader.read_array()?);
         let sent_ms = newest_ms.wrapping_sub(reader.varint()?);
-        let outcome = match code & !SAME_BALLOT {
-            code @ (APPLIED | INCREMENTED) => OpOutcome::Applied {
+        let outcome = match code & !FLAG_SAME_BALLOT {
+            code @ (OUTCOME_APPLIED | OUTCOME_INCREMENTED) => OpOutcome::Applied {
                 version: newest_version.wrapping_sub(reader.varint()?),
-                number: if code == INCREMENTED {
-                    Some(i64::from_le_bytes(reader.array()?))
+                number: if code == OUTCOME_INCREMENTED {
+                    Some(i64::from_le_bytes(reader.read_array()?))
                 } else {
                     None
                 },
@@ -201,9 +202,9 @@ pub(super) fn read_vote(reader: &mut Reader<'_>) -> Result<AcceptorState, Malfor
     Ok(AcceptorState {
         accepted: read_flag(reader)?,
         promised: Round {
-            sequence: HlcTimestamp::new(u64::from_le_bytes(reader.array()?)),
+            sequence: HlcTimestamp::new(u64::from_le_bytes(reader.read_array()?)),
             actor: Actor {
-                uuid: quorate_ring::NodeUuid::new(u128::from_le_bytes(reader.array()?)),
+                uuid: quorate_ring::NodeUuid::new(u128::from_le_bytes(reader.read_array()?)),
                 epoch: reader.varint()?,
             },
         },
@@ -211,7 +212,7 @@ pub(super) fn read_vote(reader: &mut Reader<'_>) -> Result<AcceptorState, Malfor
 }
 
 fn read_flag(reader: &mut Reader<'_>) -> Result<bool, Malformed> {
-    match reader.byte()? {
+    match reader.read_byte()? {
         0 => Ok(false),
         1 => Ok(true),
         _ => Err(Malformed),

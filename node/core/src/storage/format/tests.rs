@@ -10,9 +10,9 @@ use crate::{
         DotAllocator,
         strong::{
             Ballot, OpOutcome, OpRejection, RecordedOp, Round, StrongState,
-            apply::{Condition, DedupProof, StrongCommand, Update, VersionFloor, apply},
+            apply::{Condition, NotARetryProof, StrongCommand, Update, VersionFloor, apply},
         },
-        tests::sample,
+        tests::fixtures,
     },
     storage::BucketId,
 };
@@ -30,16 +30,20 @@ fn key_in(bucket: u64, key: &[u8]) -> RecordKey {
 }
 
 fn golden() -> Record {
-    let first = sample::put(None, &mut sample::dot_allocator(1), 1, &[], Some("hello"));
-    let mut other = DotAllocator::new(sample::uuid(2), 300, 400);
-    let second = sample::put(None, &mut other, 2, &[], None);
+    let first = fixtures::put(None, &mut fixtures::dot_allocator(1), 1, &[], Some("hello"));
+    let mut other = DotAllocator::new(fixtures::uuid(2), 300, 400);
+    let second = fixtures::put(None, &mut other, 2, &[], None);
     let mut version_set = first.clone();
     version_set.merge(&second).unwrap();
-    let mut next = sample::write(3, Some("replaces hello"));
+    let mut next = fixtures::write(3, Some("replaces hello"));
     next.context = first.context();
     next.expires_at_ms = Some(1_800_000_000_000);
     Record {
-        version_set: sample::apply_write(Some(&version_set), &mut sample::dot_allocator(1), next),
+        version_set: fixtures::apply_write(
+            Some(&version_set),
+            &mut fixtures::dot_allocator(1),
+            next,
+        ),
         suspect: true,
         vote: None,
     }
@@ -47,11 +51,11 @@ fn golden() -> Record {
 
 /// A key with a large sibling and a segment of operation ids.
 fn golden_chunks() -> Record {
-    let mut dot_allocator = sample::dot_allocator(1);
+    let mut dot_allocator = fixtures::dot_allocator(1);
     let large = "l".repeat(SIBLING_CHUNK_BYTES_MIN);
-    let mut state = sample::put(None, &mut dot_allocator, 1, &[], Some("small"));
+    let mut state = fixtures::put(None, &mut dot_allocator, 1, &[], Some("small"));
     for id in 2..36 {
-        state = sample::put(
+        state = fixtures::put(
             Some(&state),
             &mut dot_allocator,
             id,
@@ -59,7 +63,7 @@ fn golden_chunks() -> Record {
             Some("small"),
         );
     }
-    Record::of(sample::put(
+    Record::from_version_set(fixtures::put(
         Some(&state),
         &mut dot_allocator,
         36,
@@ -70,14 +74,14 @@ fn golden_chunks() -> Record {
 
 /// A key whose second write has won over the first.
 fn golden_lww() -> Record {
-    let mut dot_allocator = sample::dot_allocator(1);
+    let mut dot_allocator = fixtures::dot_allocator(1);
     let mut put = |local: Option<&VersionSet>, id| {
-        let mut write = sample::write(id, Some("hello"));
-        write.timestamp = Some(HlcTimestamp::at_ms(sample::NOW_MS));
-        sample::apply_write(local, &mut dot_allocator, write)
+        let mut write = fixtures::write(id, Some("hello"));
+        write.timestamp = Some(HlcTimestamp::from_unix_ms(fixtures::NOW_MS));
+        fixtures::apply_write(local, &mut dot_allocator, write)
     };
     let first = put(None, 1);
-    Record::of(put(Some(&first), 2))
+    Record::from_version_set(put(Some(&first), 2))
 }
 
 /// Returns the record of a strong key that remembers an increment and a rejected write, with a Paxos vote.
@@ -97,7 +101,7 @@ fn golden_strong() -> Record {
         expires_at_ms: Some(1_800_000_000_000),
         value_bytes_max: 100,
         may_run_elsewhere: true,
-        dedup_proof: DedupProof::SendTimeOnly,
+        dedup_proof: NotARetryProof::SendTimeOnly,
         sent_ms: 1_700_000_000_000,
         keeps_expiry: false,
         content_type: None,
@@ -155,11 +159,11 @@ fn records_match_golden_bytes() {
 
 #[test]
 fn delta_matches_golden_bytes_and_is_not_decoded_as_record() {
-    let mut dot_allocator = sample::dot_allocator(1);
-    let large = sample::put(None, &mut dot_allocator, 1, &[], Some(&"large".repeat(100)));
-    let both = sample::put(Some(&large), &mut dot_allocator, 2, &[], Some("small"));
+    let mut dot_allocator = fixtures::dot_allocator(1);
+    let large = fixtures::put(None, &mut dot_allocator, 1, &[], Some(&"large".repeat(100)));
+    let both = fixtures::put(Some(&large), &mut dot_allocator, 2, &[], Some("small"));
     let delta = both.delta_since(&large, &[]);
-    let whole = encode(&KEY, &Record::of(both));
+    let whole = encode(&KEY, &Record::from_version_set(both));
     let bytes = encode_delta(&KEY, delta.clone(), whole.len()).unwrap();
     assert_eq!(hex(&bytes), GOLDEN_DELTA.trim_end());
     assert!(is_delta(&bytes) && !is_delta(&whole));
@@ -170,12 +174,12 @@ fn delta_matches_golden_bytes_and_is_not_decoded_as_record() {
         "it saves too little"
     );
     assert_eq!(
-        decode_with_base(&KEY, &bytes),
-        Ok((Record::of(delta.partial), delta.base))
+        decode_record_or_delta(&KEY, &bytes),
+        Ok((Record::from_version_set(delta.partial), delta.base))
     );
     let no_base = with_header(FLAG_DELTA, &[0; 4]);
     assert_eq!(
-        decode_with_base(&KEY, &no_base),
+        decode_record_or_delta(&KEY, &no_base),
         Err(CorruptRecord::Malformed)
     );
 }
@@ -268,7 +272,7 @@ fn record() -> impl Strategy<Value = Record> {
     let latest = Just(golden_lww().version_set);
     let golden = prop_oneof![latest, Just(golden_chunks().version_set)];
     let version_set =
-        prop_oneof![3 => sample::version_set(), 1 => strong_version_set(), 1 => golden];
+        prop_oneof![3 => fixtures::version_set(), 1 => strong_version_set(), 1 => golden];
     (version_set, any::<bool>()).prop_map(|(version_set, suspect)| Record {
         version_set,
         suspect,
@@ -310,7 +314,7 @@ fn strong_version_set() -> impl Strategy<Value = VersionSet> {
                 dedup_horizon_ms,
                 modified_ms,
             };
-            VersionSet::of_strong(
+            VersionSet::from_strong_state(
                 last.ballot().expect("it is strong"),
                 sibling.clone(),
                 strong,
@@ -332,7 +336,7 @@ proptest! {
     #[test]
     fn encode_reusing_buffer_shares_value_memory(before in record()) {
         let mut record = before.clone();
-        let bytes = encode_reusing_buffer(&KEY, &mut record);
+        let bytes = encode_and_share_buffer(&KEY, &mut record);
         prop_assert_eq!(&bytes, &encode(&KEY, &before));
         prop_assert_eq!(&record, &before);
         for value in record.version_set.values_mut().flatten() {

@@ -1,7 +1,7 @@
 //! Tests how Redis commands on a document are translated into node requests.
 
 use super::*;
-use crate::{command::COMMANDS, plan::BucketKind};
+use crate::{command::COMMANDS, command_plan::BucketKind};
 
 const DOCUMENTS: BucketKind = BucketKind {
     mode: Mode::Document,
@@ -101,7 +101,7 @@ fn only_hset_proceeds_when_read_is_unavailable() {
 #[test]
 fn document_bucket_rejects_unsupported_and_binary_writes() {
     let words = ["name", "k", "1", "1"].map(Bytes::from);
-    let accepted = COMMANDS.iter().filter(|command| command.writes());
+    let accepted = COMMANDS.iter().filter(|command| command.may_write());
     let accepted = accepted.filter(|command| DOCUMENTS.plan(command, &words).is_ok());
     let names: Vec<_> = accepted.map(|command| command.name).collect();
     assert_eq!(
@@ -113,6 +113,10 @@ fn document_bucket_rejects_unsupported_and_binary_writes() {
             .split(|byte| *byte == b' ')
             .map(Bytes::copy_from_slice)
             .collect();
-        assert!(DOCUMENTS.plan(find(&words).unwrap(), &words).is_err());
+        assert!(
+            DOCUMENTS
+                .plan(lookup_and_check_arity(&words).unwrap(), &words)
+                .is_err()
+        );
     }
 }

@@ -178,7 +178,7 @@ impl BackgroundMetrics {
         self.waiters.set(i64::try_from(waiters).unwrap_or(i64::MAX));
     }
 
-    pub(super) fn set_time_share_gauge(&self, thousandths: u32) {
+    pub(super) fn set_job_time_budget_gauge(&self, thousandths: u32) {
         self.time_share.set(i64::from(thousandths));
     }
 }

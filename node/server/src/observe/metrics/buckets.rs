@@ -13,7 +13,7 @@ use prometheus_client::{
     },
     registry::{Registry, Unit},
 };
-use quorate_core::cluster::access::{Resource, Right};
+use quorate_core::cluster::authorization::{AccessRight, Resource};
 use quorate_wire::{Request, Response};
 use rustc_hash::FxHashMap;
 
@@ -23,7 +23,7 @@ use super::op_label::Op;
 const LABELS_MAX: usize = 100;
 /// The label shared by all other buckets. It is not a valid bucket name.
 const OVERFLOW_LABEL: &str = "(other)";
-const KINDS: [&str; 2] = ["read", "write"];
+const REQUEST_KINDS: [&str; 2] = ["read", "write"];
 const OUTCOMES: [&str; 3] = ["ok", "refused", "failed"];
 
 type Labels<const N: usize> = [(&'static str, String); N];
@@ -59,20 +59,20 @@ impl BucketFamilies {
         families
     }
 
-    fn create(&self, bucket: &str) -> Arc<BucketSeries> {
+    fn create_series(&self, bucket: &str) -> Arc<BucketSeries> {
         let counter = |kind, outcome| {
             let labels = request_labels(bucket, kind, outcome);
             self.requests.get_or_create(&labels).clone()
         };
         let labels = [("bucket", bucket.to_owned())];
         Arc::new(BucketSeries {
-            requests: KINDS.map(|kind| OUTCOMES.map(|outcome| counter(kind, outcome))),
+            requests: REQUEST_KINDS.map(|kind| OUTCOMES.map(|outcome| counter(kind, outcome))),
             duration: self.durations.get_or_create(&labels).clone(),
         })
     }
 
     fn remove(&self, bucket: &str) {
-        for kind in KINDS {
+        for kind in REQUEST_KINDS {
             for outcome in OUTCOMES {
                 self.requests.remove(&request_labels(bucket, kind, outcome));
             }
@@ -84,12 +84,12 @@ impl BucketFamilies {
 /// The time series of one bucket label.
 #[derive(Debug)]
 pub(crate) struct BucketSeries {
-    requests: [[Counter; OUTCOMES.len()]; KINDS.len()],
+    requests: [[Counter; OUTCOMES.len()]; REQUEST_KINDS.len()],
     duration: Histogram,
 }
 
 impl BucketSeries {
-    pub(crate) fn count(&self, op: Op, response: &Response, took: Duration) {
+    pub(crate) fn count_request(&self, op: Op, response: &Response, took: Duration) {
         let kind = match op {
             Op::Get | Op::Keys | Op::Query | Op::Wait | Op::Feed => 0,
             Op::Put | Op::Delete => 1,
@@ -118,7 +118,7 @@ pub(crate) struct BucketLabels {
 impl BucketLabels {
     pub(crate) fn new(families: BucketFamilies) -> Self {
         Self {
-            overflow: families.create(OVERFLOW_LABEL),
+            overflow: families.create_series(OVERFLOW_LABEL),
             by_bucket: FxHashMap::default(),
             families,
         }
@@ -130,10 +130,10 @@ impl BucketLabels {
         request: &Request,
         exists: impl FnOnce(&str) -> bool,
     ) -> Option<Arc<BucketSeries>> {
-        let Resource::Bucket(bucket) = Right::of(request).resource else {
+        let Resource::Bucket(bucket) = AccessRight::required_for(request).resource else {
             return None;
         };
-        if Op::of(request) == Op::Admin {
+        if Op::for_request(request) == Op::Admin {
             return None;
         }
         // A bulk load writes to `BUCKET@ID`.
@@ -144,13 +144,13 @@ impl BucketLabels {
         if self.by_bucket.len() >= LABELS_MAX || !exists(bucket) {
             return Some(self.overflow.clone());
         }
-        let series = self.families.create(bucket);
+        let series = self.families.create_series(bucket);
         self.by_bucket.insert(bucket.to_owned(), series.clone());
         Some(series)
     }
 
     /// Frees the labels of the buckets that were dropped.
-    pub(crate) fn retain(&mut self, exists: impl Fn(&str) -> bool) {
+    pub(crate) fn prune_dropped_buckets(&mut self, exists: impl Fn(&str) -> bool) {
         for (bucket, _) in self.by_bucket.extract_if(|bucket, _| !exists(bucket)) {
             self.families.remove(&bucket);
         }
@@ -175,13 +175,15 @@ mod tests {
             });
             let series = labels.series_for(&request, |name| name != "unknown");
             let response = Response::Got(GetReply::default());
-            series.unwrap().count(Op::Get, &response, Duration::ZERO);
+            series
+                .unwrap()
+                .count_request(Op::Get, &response, Duration::ZERO);
         };
         read(&mut labels, "unknown");
         for number in 0..LABELS_MAX + 5 {
             read(&mut labels, &format!("b{number}"));
         }
-        labels.retain(|name| name != "b0");
+        labels.prune_dropped_buckets(|name| name != "b0");
         read(&mut labels, "late");
         let mut out = String::new();
         text::encode(&mut out, &registry).unwrap();

@@ -16,7 +16,7 @@ use prometheus_client::{
     registry::{Metric, Registry, Unit},
 };
 use quorate_client::tls::CertificateExpiry;
-use quorate_core::message::{anti_entropy::PeerSyncReport, ring::RingChangeProgress};
+use quorate_core::message::{anti_entropy::PeerSyncReport, ring_change::RingChangeProgress};
 use quorate_ring::{ClusterConfig, ClusterVersion, NodeId, Phase, Placement, Ring};
 use quorate_wire::{GcBlocker, SiteLag};
 
@@ -73,7 +73,7 @@ pub(crate) struct ClusterState<'a> {
 }
 
 /// Registers a metric that is measured in seconds.
-fn register_seconds<M: Default + Clone + Metric>(
+fn register_seconds_metric<M: Default + Clone + Metric>(
     registry: &mut Registry,
     name: &str,
     help: &str,
@@ -92,20 +92,20 @@ impl ClusterMetrics {
             "transfer_bytes",
             "Bytes received for ring changes",
         );
-        let rtt = register_seconds(registry, "quic_rtt", "Round-trip time to each peer");
-        let expiry = register_seconds(
+        let rtt = register_seconds_metric(registry, "quic_rtt", "Round-trip time to each peer");
+        let expiry = register_seconds_metric(
             registry,
             "certificate_expiry_timestamp",
             "Expiry time of the node and CA certificates",
         );
-        let last_sync_time = register_seconds(
+        let last_sync_time = register_seconds_metric(
             registry,
             "antientropy_last_success_timestamp",
             "Time of the last successful anti-entropy exchange with the least recently \
              synchronized peer; 0 if a peer has had none",
         );
         let site_keys_behind = Family::default();
-        let site_lag = register_seconds(
+        let site_lag = register_seconds_metric(
             registry,
             "site_lag",
             "Time since the least recently synchronized peer in each other site was in sync; at \
@@ -116,7 +116,7 @@ impl ClusterMetrics {
             "Keys known to differ from each other site",
             site_keys_behind.clone(),
         );
-        let gc_blocked = register_seconds(
+        let gc_blocked = register_seconds_metric(
             registry,
             "gc_blocked",
             "How long a member has blocked tombstone garbage collection on this node",
@@ -208,7 +208,7 @@ impl ClusterMetrics {
         self.transfers.set(i64::from(total.saturating_sub(done)));
         let total_bytes = self.transfer_bytes.inner();
         total_bytes.fetch_max(now.received_bytes, Ordering::Relaxed);
-        self.set_replica_pair_gauges(now);
+        self.set_replica_sync_gauges(now);
         self.set_site_gauges(now);
         self.gc_blocked.clear();
         if let Some(GcBlocker { node, seconds, .. }) = &now.gc_blocker {
@@ -245,7 +245,7 @@ impl ClusterMetrics {
         }
     }
 
-    fn set_replica_pair_gauges(&self, now: &ClusterState<'_>) {
+    fn set_replica_sync_gauges(&self, now: &ClusterState<'_>) {
         let gauge = |count: u64| i64::try_from(count).unwrap_or(i64::MAX);
         let count = |state, is: fn(&PeerSyncReport) -> bool| {
             let pairs = now.replica_pairs.iter().filter(|pair| is(pair)).count();
@@ -274,7 +274,7 @@ impl ClusterMetrics {
 /// Counts a node's stable, incoming and outgoing partitions. During a resize, counts in the ring that has
 /// more partitions.
 fn count_partitions(config: &ClusterConfig, me: NodeId, placements: &[Placement]) -> [i64; 3] {
-    let reading = config.read_ring();
+    let reading = config.ring_for_reads();
     let other = config.write_only_ring().unwrap_or_else(|| reading.clone());
     let (before, after) = match config.phase {
         Phase::Switched => (&other, &reading),
@@ -289,7 +289,7 @@ fn count_partitions(config: &ClusterConfig, me: NodeId, placements: &[Placement]
     for partition in 0..finer.partitions().count() {
         let first = *finer
             .partitions()
-            .tokens(quorate_ring::Partition(partition))
+            .token_range(quorate_ring::Partition(partition))
             .start();
         let owns = |ring: &Ring| {
             let token = quorate_ring::Token::new(first);
@@ -310,7 +310,7 @@ fn count_partitions(config: &ClusterConfig, me: NodeId, placements: &[Placement]
 #[cfg(test)]
 mod tests {
     use prometheus_client::encoding::text;
-    use quorate_ring::{Member, NodeUuid, Partitions};
+    use quorate_ring::{Member, NodeUuid, PartitionCount};
 
     use super::*;
 
@@ -318,14 +318,14 @@ mod tests {
         let members = names
             .iter()
             .map(|name| Member::new(name, "127.0.0.1:1", "z", 1).unwrap());
-        let partitions = Partitions::new(partitions).unwrap();
+        let partitions = PartitionCount::new(partitions).unwrap();
         Ring::initial(members.collect(), partitions, 1, 1).unwrap()
     }
 
     #[test]
     fn partitions_count_as_stable_incoming_or_outgoing() {
-        let old = NodeId::of_name("n1");
-        let new = NodeId::of_name("n2");
+        let old = NodeId::from_name("n1");
+        let new = NodeId::from_name("n2");
         let uuid = |_| NodeUuid::new(1);
         let stable = ClusterConfig::initial(ring(&["n1"], 64));
         assert_eq!(
@@ -333,7 +333,7 @@ mod tests {
             [64, 0, 0]
         );
         let moving = stable.begin_change(ring(&["n2"], 128), Vec::new(), String::new(), uuid);
-        for config in [&moving, &moving.switch_reads(uuid)] {
+        for config in [&moving, &moving.switch_reads_to_new_ring(uuid)] {
             assert_eq!(
                 count_partitions(config, old, &[Placement::new(1)]),
                 [0, 0, 128]
@@ -353,7 +353,7 @@ mod tests {
         let mut now = ClusterState {
             are_peers_upgraded: true,
             config: &config,
-            me: NodeId::of_name("n1"),
+            me: NodeId::from_name("n1"),
             placements: &[Placement::new(3)],
             site_lags: &[],
             gc_blocker: None,

@@ -27,7 +27,7 @@ pub(super) const OPS: [(Op, &str); 8] = [
 ];
 
 impl Op {
-    pub(crate) const fn of(request: &Request) -> Self {
+    pub(crate) const fn for_request(request: &Request) -> Self {
         match request {
             Request::Get(_) => Self::Get,
             Request::Put(_) | Request::Restore(_) | Request::WriteBatch(_) => Self::Put,

@@ -1,7 +1,7 @@
 //! Metrics of hedged reads and of queries.
 
 use prometheus_client::{metrics::counter::Counter, registry::Registry};
-use quorate_core::cluster::hedging::HedgeBudget;
+use quorate_core::cluster::hedged_read_budget::HedgeBudget;
 
 use super::register::register_family;
 
@@ -40,8 +40,8 @@ impl ReadMetrics {
 
     pub(super) fn update_hedge_counters(&self, hedging: &HedgeBudget) {
         for (counter, now) in [
-            (&self.hedged, hedging.hedged()),
-            (&self.hedges_denied, hedging.denied()),
+            (&self.hedged, hedging.hedged_count()),
+            (&self.hedges_denied, hedging.denied_count()),
         ] {
             counter.inc_by(now.saturating_sub(counter.get()));
         }

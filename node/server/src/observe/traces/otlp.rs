@@ -26,7 +26,7 @@ use opentelemetry_sdk::{
     trace::{BatchSpanProcessor, SpanData, SpanEvents, SpanLinks, SpanProcessor as _},
 };
 use quorate_core::{
-    effect::activity::timeline::{CallKind, Timeline},
+    effect::request_tracking::timeline::{CallKind, Timeline},
     message::TraceParent,
 };
 use quorate_gossip::Instant;
@@ -93,7 +93,7 @@ impl Tracer {
         let Some(trace) = timeline.trace else {
             return;
         };
-        let started = SystemTime::now() - clock.mono().since(Instant::START);
+        let started = SystemTime::now() - clock.monotonic_now().since(Instant::START);
         let time = |instant: Instant| started + instant.since(Instant::START);
         let context = |span_id: u64| {
             let trace_id = trace.parent.trace_id.into();
@@ -107,7 +107,7 @@ impl Tracer {
         };
         let mut attributes = vec![
             KeyValue::new("db.system.name", "quorate"),
-            KeyValue::new("db.operation.name", timeline.op()),
+            KeyValue::new("db.operation.name", timeline.operation_name()),
             KeyValue::new("db.collection.name", timeline.bucket()),
             KeyValue::new("user.name", timeline.user()),
         ];
@@ -122,7 +122,7 @@ impl Tracer {
             parent_span_id: trace.parent.span_id.into(),
             parent_span_is_remote: true,
             span_kind: SpanKind::Server,
-            name: format!("{} {}", timeline.op(), timeline.bucket()).into(),
+            name: format!("{} {}", timeline.operation_name(), timeline.bucket()).into(),
             start_time: time(timeline.began.mono),
             end_time: time(timeline.ended),
             attributes: Vec::new(),

@@ -8,7 +8,7 @@ use std::{
 use quorate_redis::command::{Handler, lookup};
 
 use super::*;
-use crate::{memory::budget::MemoryBudget, redis::broadcast::PubSubMessage};
+use crate::{memory::budget::MemoryBudget, redis::peer_broadcast::PubSubMessage};
 
 const MIB: usize = 1 << 20;
 
@@ -113,7 +113,7 @@ async fn message_reaches_each_active_subscription_once() {
     assert!(
         !one.is_subscribed()
             && one.subscribed_mode_error(lookup(b"get").unwrap()).is_none()
-            && channels.is_unused()
+            && channels.has_no_subscriptions()
     );
 }
 
@@ -128,7 +128,8 @@ fn subscribe_over_limit_is_rejected_atomically() {
     assert!(rejection.contains("redis_subscriptions is reached for this user"));
     assert!(run(&mut first, &format!("psubscribe a {}", "*".repeat(257)))[0].contains("256 bytes"));
     assert_eq!(
-        [Topic::Channel, Topic::Pattern].map(|topic| channels.count(topic)),
+        [SubscriptionKind::Channel, SubscriptionKind::Pattern]
+            .map(|topic| channels.subscribed_name_count(topic)),
         [7_000, 0]
     );
     let mut second = Subscriber::new(channels.clone());
@@ -151,7 +152,10 @@ async fn unwritten_replies_count_towards_subscriber_backlog() {
         unwritten.push(stuck.next_message().await);
         assert!(unwritten.len() <= 8);
     }
-    assert!(stuck.overflow_token().is_cancelled() && !reader.overflow_token().is_cancelled());
+    assert!(
+        stuck.backlog_overflow_signal().is_cancelled()
+            && !reader.backlog_overflow_signal().is_cancelled()
+    );
 }
 
 #[tokio::test]
@@ -168,7 +172,7 @@ async fn full_backlog_disconnects_subscribers_with_oldest_messages() {
             .deliver("app", message(&number.to_string(), vec![0; MIB / 4]))
             .await;
     }
-    let is_open = |subscriber: &Subscriber| !subscriber.overflow_token().is_cancelled();
+    let is_open = |subscriber: &Subscriber| !subscriber.backlog_overflow_signal().is_cancelled();
     assert!(stuck.iter().all(is_open));
     assert_eq!(
         channels.deliver("app", message("all", vec![0; MIB])).await,

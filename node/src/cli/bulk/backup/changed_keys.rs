@@ -6,13 +6,13 @@ use bytes::Bytes;
 use quorate_client::{Client, Cursor, raw};
 use quorate_core::{listing_cursor, message::BucketId, storage::RecordKey};
 use quorate_ring::Token;
-use quorate_wire::{BucketInfo, KeyItem, Mode, Name, name};
+use quorate_wire::{BucketInfo, KeyItem, Mode, Name, record_name};
 
 use super::{
     manifest::KeyPosition,
     read::{BackupChain, DELETED_HASH},
 };
-use crate::cli::terminal::output::note;
+use crate::cli::terminal::output::print_note;
 
 /// Above this many changed keys, listing the whole bucket is no slower and needs less memory.
 const CHANGED_KEYS_MAX: usize = 1_000_000;
@@ -20,7 +20,7 @@ const CHANGED_KEYS_MAX: usize = 1_000_000;
 const STALLED_PAGES_MAX: u32 = 20;
 
 /// Returns a feed cursor for all future changes. `None` if the bucket has no feed, or the request fails.
-pub(super) async fn cursor_now(client: &Client, bucket: &BucketInfo) -> Option<Cursor> {
+pub(super) async fn current_feed_cursor(client: &Client, bucket: &BucketInfo) -> Option<Cursor> {
     let mut feed = Some(client.feed(&bucket.name))
         .filter(|_| bucket.feed_ms > 0)?
         .from_now()
@@ -39,7 +39,7 @@ pub(super) async fn since_backup(
     if bucket.mode == Mode::Counter {
         return None;
     }
-    let manifest = chain.newest();
+    let manifest = chain.newest_manifest();
     let name = &bucket.name;
     let earlier = manifest
         .bucket(name)
@@ -63,14 +63,14 @@ pub(super) async fn since_backup(
             .changes
             .iter()
             .map(|change| Name::new(copy(&change.key), copy(&change.sort)));
-        changed.extend(names.map(|key| manifest.position(name, key)));
+        changed.extend(names.map(|key| manifest.key_sort_position(name, key)));
         if page.current {
             return Some((changed, Cursor::from_bytes(page.cursor)));
         } else if changed.len() > CHANGED_KEYS_MAX || stalled > STALLED_PAGES_MAX {
             break "the backup could not catch up with it".to_owned();
         }
     };
-    note(&format!(
+    print_note(&format!(
         "the change feed of bucket {name} cannot be used ({why}); listing all its keys instead"
     ));
     None
@@ -78,7 +78,7 @@ pub(super) async fn since_backup(
 
 /// Emulates a bucket listing by merging the base backups' keys with the `changed` keys. Changed keys get the
 /// digest 0 (no values), which forces a read. Each item comes with the listing cursor that resumes after it.
-pub(super) fn listing<'a>(
+pub(super) fn merge_with_base_keys<'a>(
     chain: &'a BackupChain,
     bucket: &'a BucketInfo,
     id: BucketId,
@@ -103,12 +103,12 @@ pub(super) fn listing<'a>(
     listed.map(
         move |(((token, _), Name { key, sort }), digest): (((Token, _), _), _)| {
             let stored = if bucket.sorted {
-                name::encode_item(&key, &sort)
+                record_name::encode_item(&key, &sort)
             } else {
                 key.clone()
             };
             let cursor = listing_cursor(
-                chain.newest().seed,
+                chain.newest_manifest().seed,
                 &RecordKey::new(token.get(), id, stored),
             );
             (

@@ -6,9 +6,9 @@
 //! transparently.
 
 #[cfg(any(feature = "object-store", test))]
-mod environment;
+mod cloud_env_vars;
 #[cfg(feature = "object-store")]
-mod objects;
+mod cloud_storage;
 
 use std::{
     fs::{self, DirBuilder, File, OpenOptions, TryLockError},
@@ -25,11 +25,11 @@ use super::encryption::BackupKeys;
 use crate::cli::{
     failure::Failure,
     files::{TEMP_FILE_PREFIX, replace_file},
-    terminal::{output::note, quoting::show_key},
+    terminal::{output::print_note, quoting::show_key},
 };
 
 #[cfg(feature = "object-store")]
-use self::objects::Objects;
+use self::cloud_storage::Objects;
 
 /// The file names of a manifest. A directory with either file holds a backup.
 pub(super) const FINISHED_MANIFEST: &str = "backup.json";
@@ -39,7 +39,7 @@ const ENCRYPTED_SUFFIX: &str = ".age";
 
 /// The directory or object store prefix that holds one backup.
 #[derive(Debug)]
-pub(super) struct Folder {
+pub(super) struct BackupFolder {
     /// The path or URL, as the user typed it; quoted if it is not printable.
     name: String,
     files: Files,
@@ -63,14 +63,14 @@ pub(super) struct BackupLock(
     #[expect(dead_code, reason = "the open file is the lock")] Option<File>,
 );
 
-impl Folder {
+impl BackupFolder {
     /// Opens a backup for reading. Encryption is detected from the manifest's file name.
     pub(super) fn open(target: &Path, keys: &Arc<BackupKeys>) -> Result<Self, Failure> {
         let mut folder = Self::new(target, keys, ENCRYPTED_SUFFIX)?;
         if !folder.has_manifest()? {
             folder.suffix = "";
             if keys.decrypts() && folder.has_manifest()? {
-                note(&format!(
+                print_note(&format!(
                     "warning: {} is not encrypted, so --identity is ignored; if you created this \
                      backup with encryption, somebody has replaced it",
                     folder.name
@@ -126,10 +126,11 @@ impl Folder {
     }
 
     fn has_manifest(&self) -> Result<bool, Failure> {
-        Ok(self.size(FINISHED_MANIFEST)?.is_some() || self.size(UNFINISHED_MANIFEST)?.is_some())
+        Ok(self.file_size(FINISHED_MANIFEST)?.is_some()
+            || self.file_size(UNFINISHED_MANIFEST)?.is_some())
     }
 
-    fn stored_name(&self, file: &str) -> String {
+    fn name_with_encryption_suffix(&self, file: &str) -> String {
         assert!(
             !file.contains('/'),
             "a manifest with such a name is rejected"
@@ -147,7 +148,7 @@ impl Folder {
 
     /// Returns the full path or URL of a file, for messages.
     pub(super) fn display_path(&self, file: &str) -> String {
-        self.path_of(&self.stored_name(file))
+        self.path_of(&self.name_with_encryption_suffix(file))
     }
 
     fn path_of(&self, stored: &str) -> String {
@@ -178,7 +179,7 @@ impl Folder {
             Err(error) => return Err(self.io_failure("", &error)),
             Ok(()) => {}
         }
-        let lock = open_regular(
+        let lock = open_regular_file(
             File::options().write(true).create(true).mode(0o600),
             &path.join("lock"),
         )
@@ -218,8 +219,8 @@ impl Folder {
     }
 
     /// Returns the size of a file, or `None` if it does not exist.
-    pub(super) fn size(&self, file: &str) -> Result<Option<u64>, Failure> {
-        let file = &self.stored_name(file);
+    pub(super) fn file_size(&self, file: &str) -> Result<Option<u64>, Failure> {
+        let file = &self.name_with_encryption_suffix(file);
         match &self.files {
             Files::Directory(path) => match fs::symlink_metadata(path.join(file)) {
                 Ok(file) => Ok(Some(file.len())),
@@ -243,9 +244,9 @@ impl Folder {
 
     /// Returns the content of a file, truncated to `bytes_max` stored bytes, or `None` if it does not exist.
     pub(super) fn read(&self, file: &str, bytes_max: u64) -> Result<Option<Vec<u8>>, Failure> {
-        let file = &self.stored_name(file);
+        let file = &self.name_with_encryption_suffix(file);
         let read = match &self.files {
-            Files::Directory(path) => read_regular(&path.join(file), bytes_max),
+            Files::Directory(path) => read_regular_file(&path.join(file), bytes_max),
             #[cfg(feature = "object-store")]
             Files::Objects(objects) => objects.read(file, bytes_max),
         };
@@ -259,7 +260,7 @@ impl Folder {
 
     /// Writes a file atomically and durably. Returns the number of bytes stored.
     pub(super) fn write(&self, file: &str, bytes: &[u8]) -> Result<u64, Failure> {
-        let file = &self.stored_name(file);
+        let file = &self.name_with_encryption_suffix(file);
         let encrypted = (self.suffix == ENCRYPTED_SUFFIX)
             .then(|| self.keys.encrypt(bytes))
             .transpose()?;
@@ -275,7 +276,7 @@ impl Folder {
     }
 
     pub(super) fn remove(&self, file: &str) -> Result<(), Failure> {
-        let file = &self.stored_name(file);
+        let file = &self.name_with_encryption_suffix(file);
         let removed = match &self.files {
             Files::Directory(path) => fs::remove_file(path.join(file)),
             #[cfg(feature = "object-store")]
@@ -291,7 +292,7 @@ impl Folder {
 
     /// Returns the name under which this backup's manifest refers to an earlier backup. If both
     /// have the same parent directory, the name is relative, so that they can be moved together.
-    pub(super) fn base_reference(&self, base: &Self) -> Result<String, Failure> {
+    pub(super) fn base_backup_reference(&self, base: &Self) -> Result<String, Failure> {
         let here = self.canonical_path()?;
         let there = base.canonical_path()?;
         let (parent, last) = there.rsplit_once('/').unwrap_or_default();
@@ -301,9 +302,9 @@ impl Folder {
         Ok(if beside { last.to_owned() } else { there })
     }
 
-    /// Opens a base backup by its [`base_reference`](Self::base_reference). The name comes from an untrusted
+    /// Opens a base backup by its [`base_backup_reference`](Self::base_backup_reference). The name comes from an untrusted
     /// manifest, so it must refer to a backup in the same parent directory.
-    pub(super) fn open_base(&self, name: &str) -> Result<Self, Failure> {
+    pub(super) fn open_base_backup(&self, name: &str) -> Result<Self, Failure> {
         let here = self.canonical_path()?;
         let (parent, _) = here.rsplit_once('/').unwrap_or_default();
         let path = PathBuf::from(format!("{parent}/{name}"));
@@ -339,7 +340,7 @@ impl Folder {
 }
 
 /// Opens a file, unless it is a link, a device or a pipe.
-fn open_regular(options: &mut OpenOptions, path: &Path) -> io::Result<File> {
+fn open_regular_file(options: &mut OpenOptions, path: &Path) -> io::Result<File> {
     // Without O_NONBLOCK, opening a pipe waits for its other end.
     match options.custom_flags(O_NOFOLLOW | O_NONBLOCK).open(path) {
         Ok(file) if file.metadata()?.is_file() => Ok(file),
@@ -350,8 +351,8 @@ fn open_regular(options: &mut OpenOptions, path: &Path) -> io::Result<File> {
     }
 }
 
-fn read_regular(path: &Path, bytes_max: u64) -> io::Result<Option<Vec<u8>>> {
-    let file = match open_regular(File::options().read(true), path) {
+fn read_regular_file(path: &Path, bytes_max: u64) -> io::Result<Option<Vec<u8>>> {
+    let file = match open_regular_file(File::options().read(true), path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         opened => opened?,
     };
@@ -401,7 +402,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let draft = dir.path().join(format!("{TEMP_FILE_PREFIX}abc"));
         fs::write(&draft, "half").unwrap();
-        let (folder, _lock) = Folder::create(dir.path(), &Arc::default()).unwrap();
+        let (folder, _lock) = BackupFolder::create(dir.path(), &Arc::default()).unwrap();
         assert!(!draft.exists());
         folder.write("file", b"whole").unwrap();
         let about = fs::metadata(dir.path().join("file")).unwrap();

@@ -16,17 +16,17 @@ use quorate_ring::Token;
 use quorate_wire::{AccessRules, BucketInfo, ErrorCode, Name};
 use serde::{Deserialize, Serialize};
 
-use super::folder::{FINISHED_MANIFEST, Folder, UNFINISHED_MANIFEST};
+use super::folder::{BackupFolder, FINISHED_MANIFEST, UNFINISHED_MANIFEST};
 use crate::cli::{failure::Failure, terminal::quoting::show_key};
 
 /// The version number of the backup format. Increase it for a change that older releases would misread.
 const FORMAT_VERSION: u32 = 1;
 /// The size limit for reading a manifest. A manifest grows by about 300 bytes per 16 MiB of records.
-const BYTES_MAX: u64 = 64 << 20;
+const MANIFEST_READ_BYTES_MAX: u64 = 64 << 20;
 /// The size limit for writing a manifest. It is lower, to allow for the overhead of encryption.
-const TEXT_BYTES_MAX: usize = 63 << 20;
+const MANIFEST_WRITE_BYTES_MAX: usize = 63 << 20;
 /// The limit on the total of all counts in a manifest, which prevents arithmetic overflow.
-const COUNTS_MAX: u64 = 1 << 52;
+const PLAUSIBLE_COUNT_TOTAL_MAX: u64 = 1 << 52;
 
 /// The table of contents of a backup.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -80,8 +80,8 @@ pub(super) struct BucketBackup {
     pub(super) siblings: u64,
     /// The total size of the keys and values in bytes.
     pub(super) bytes: u64,
-    pub(super) files: Vec<FilePair>,
-    /// The keys that the backup lacks because no replica could read them; see [`encode_name`].
+    pub(super) files: Vec<RecordAndIndexFiles>,
+    /// The keys that the backup lacks because no replica could read them; see [`encode_key_and_sort`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) unreadable: Vec<String>,
     /// Where an interrupted backup of this bucket continues; absent if the bucket is complete.
@@ -104,7 +104,7 @@ pub(super) struct ResumePoint {
 
 /// A file of records, and the index file with their keys.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(super) struct FilePair {
+pub(super) struct RecordAndIndexFiles {
     /// The common name of the record file and its index file, without the extension.
     pub(super) name: String,
     pub(super) records: u64,
@@ -116,7 +116,7 @@ pub(super) struct FilePair {
     pub(super) keys_blake3: String,
 }
 
-impl FilePair {
+impl RecordAndIndexFiles {
     pub(super) fn records_file(&self) -> String {
         format!("{}.jsonl.gz", self.name)
     }
@@ -129,17 +129,17 @@ impl FilePair {
 impl ResumePoint {
     pub(super) fn new(cursor: &[u8], key: &Name) -> Self {
         Self {
-            cursor: encode(cursor),
-            key: encode_name(key),
+            cursor: encode_base64(cursor),
+            key: encode_key_and_sort(key),
         }
     }
 
     pub(super) fn cursor(&self) -> Bytes {
-        decode(&self.cursor)
+        decode_base64(&self.cursor)
     }
 
     pub(super) fn key(&self) -> Name {
-        decode_name(&self.key)
+        decode_key_and_sort(&self.key)
     }
 }
 
@@ -155,21 +155,21 @@ pub fn files_of_backup(manifest: &[u8]) -> Option<Vec<String>> {
 }
 
 /// Encodes a name as `KEY` or `KEY:SORT_KEY`, with both parts in base64.
-pub(super) fn encode_name(name: &Name) -> String {
-    let both = format!("{}:{}", encode(&name.key), encode(&name.sort));
+pub(super) fn encode_key_and_sort(name: &Name) -> String {
+    let both = format!("{}:{}", encode_base64(&name.key), encode_base64(&name.sort));
     both.trim_end_matches(':').to_owned()
 }
 
-pub(super) fn decode_name(text: &str) -> Name {
+pub(super) fn decode_key_and_sort(text: &str) -> Name {
     let (key, sort) = text.split_once(':').unwrap_or((text, ""));
-    Name::new(decode(key), decode(sort))
+    Name::new(decode_base64(key), decode_base64(sort))
 }
 
-fn encode(bytes: &[u8]) -> String {
+fn encode_base64(bytes: &[u8]) -> String {
     STANDARD.encode(bytes)
 }
 
-fn decode(text: &str) -> Bytes {
+fn decode_base64(text: &str) -> Bytes {
     STANDARD.decode(text).unwrap_or_default().into()
 }
 
@@ -179,7 +179,7 @@ pub(super) type KeyPosition = ((Token, usize), Name);
 
 impl Manifest {
     /// Returns the id of the client's cluster, as a manifest stores it.
-    pub(super) fn cluster_of(client: &quorate_client::Client) -> String {
+    pub(super) fn cluster_id_text(client: &quorate_client::Client) -> String {
         format!("{:032x}", client.cluster())
     }
 
@@ -196,7 +196,7 @@ impl Manifest {
     }
 
     /// Reads the manifest of a finished backup.
-    pub(super) fn open(folder: &Folder) -> Result<Self, Failure> {
+    pub(super) fn open(folder: &BackupFolder) -> Result<Self, Failure> {
         let at = folder.name();
         match Self::read(folder, FINISHED_MANIFEST)? {
             Some(manifest) => Ok(manifest),
@@ -211,16 +211,16 @@ impl Manifest {
     }
 
     /// Whether the directory has a finished backup.
-    pub(super) fn exists(folder: &Folder) -> Result<bool, Failure> {
-        Ok(folder.size(FINISHED_MANIFEST)?.is_some())
+    pub(super) fn exists(folder: &BackupFolder) -> Result<bool, Failure> {
+        Ok(folder.file_size(FINISHED_MANIFEST)?.is_some())
     }
 
     /// Reads the manifest of an interrupted backup, if there is one.
-    pub(super) fn read_unfinished(folder: &Folder) -> Result<Option<Self>, Failure> {
+    pub(super) fn read_unfinished(folder: &BackupFolder) -> Result<Option<Self>, Failure> {
         Self::read(folder, UNFINISHED_MANIFEST)
     }
 
-    fn read(folder: &Folder, name: &str) -> Result<Option<Self>, Failure> {
+    fn read(folder: &BackupFolder, name: &str) -> Result<Option<Self>, Failure> {
         /// The fields that all formats of the manifest share.
         #[derive(Deserialize)]
         struct FormatHeader {
@@ -228,7 +228,7 @@ impl Manifest {
             /// The manifest's checksum. Absent if an operator has repaired the file by hand.
             checksum: Option<String>,
         }
-        let Some(bytes) = folder.read(name, BYTES_MAX)? else {
+        let Some(bytes) = folder.read(name, MANIFEST_READ_BYTES_MAX)? else {
             return Ok(None);
         };
         let at = folder.display_path(name);
@@ -290,32 +290,36 @@ impl Manifest {
             .iter()
             .flat_map(|part| [part.keys, part.keys_read, part.siblings, part.bytes]);
         let counts = counts.chain(files.flat_map(|pair| [pair.records, pair.bytes]));
-        if counts.fold(0, u64::saturating_add) > COUNTS_MAX {
+        if counts.fold(0, u64::saturating_add) > PLAUSIBLE_COUNT_TOTAL_MAX {
             return Err("its key or byte counts are too large to be valid".to_owned());
         }
         Ok(manifest)
     }
 
     /// Writes the manifest as `unfinished.json`.
-    pub(super) fn store(&self, folder: &Folder) -> Result<(), Failure> {
+    pub(super) fn save_unfinished(&self, folder: &BackupFolder) -> Result<(), Failure> {
         folder
             .write(UNFINISHED_MANIFEST, &self.to_json()?)
             .map(drop)
     }
 
     /// Writes the manifest as `backup.json`, which marks the backup as finished.
-    pub(super) fn finish(&self, folder: &Folder) -> Result<(), Failure> {
+    pub(super) fn save_finished(&self, folder: &BackupFolder) -> Result<(), Failure> {
         folder.write(FINISHED_MANIFEST, &self.to_json()?)?;
         folder.remove(UNFINISHED_MANIFEST)
     }
 
     /// Removes a bucket and its files from a backup that is being written.
-    pub(super) fn remove(&mut self, folder: &Folder, bucket: &str) -> Result<(), Failure> {
+    pub(super) fn remove_bucket(
+        &mut self,
+        folder: &BackupFolder,
+        bucket: &str,
+    ) -> Result<(), Failure> {
         let parts = self
             .buckets
             .extract_if(.., |part| part.settings.name == bucket);
-        let files: Vec<FilePair> = parts.flat_map(|part| part.files).collect();
-        self.store(folder)?;
+        let files: Vec<RecordAndIndexFiles> = parts.flat_map(|part| part.files).collect();
+        self.save_unfinished(folder)?;
         for pair in files {
             folder.remove(&pair.records_file())?;
             folder.remove(&pair.keys_file())?;
@@ -328,7 +332,7 @@ impl Manifest {
     fn to_json(&self) -> Result<Vec<u8>, Failure> {
         let json = serde_json::to_string_pretty(self);
         let json = json.map_err(|error| Failure::usage(error.to_string()))?;
-        if json.len() > TEXT_BYTES_MAX {
+        if json.len() > MANIFEST_WRITE_BYTES_MAX {
             return Err(Failure::usage(
                 "the backup has too many files; use --bucket to split it into several backups",
             ));
@@ -344,17 +348,17 @@ impl Manifest {
     }
 
     /// Returns the settings that determine key order: the ring's seed, and whether the bucket is sorted.
-    pub(super) fn key_order(&self, bucket: &str) -> (u32, bool) {
+    pub(super) fn key_order_settings(&self, bucket: &str) -> (u32, bool) {
         (
             self.seed,
             self.bucket(bucket).is_some_and(|part| part.settings.sorted),
         )
     }
 
-    pub(super) fn position(&self, bucket: &str, name: Name) -> KeyPosition {
-        let (seed, is_sorted) = self.key_order(bucket);
+    pub(super) fn key_sort_position(&self, bucket: &str, name: Name) -> KeyPosition {
+        let (seed, is_sorted) = self.key_order_settings(bucket);
         let length = if is_sorted { name.key.len() } else { 0 };
-        ((Token::of(seed, bucket, &name.key), length), name)
+        ((Token::for_key(seed, bucket, &name.key), length), name)
     }
 }
 
@@ -382,15 +386,15 @@ fn check_printable(text: &str) -> Result<(), String> {
 
 impl BaseBackupRef {
     /// Creates the reference from the backup in `folder` to the finished backup in `base`.
-    pub(super) fn new(folder: &Folder, base: &Folder) -> Result<Self, Failure> {
+    pub(super) fn new(folder: &BackupFolder, base: &BackupFolder) -> Result<Self, Failure> {
         Ok(Self {
-            target: folder.base_reference(base)?,
+            target: folder.base_backup_reference(base)?,
             id: Manifest::open(base)?.id,
         })
     }
 
     /// Opens the base backup beside `folder`, and checks by its id that no other backup has replaced it.
-    pub(super) fn open(&self, folder: &Folder) -> Result<(Folder, Manifest), Failure> {
+    pub(super) fn open(&self, folder: &BackupFolder) -> Result<(BackupFolder, Manifest), Failure> {
         let missing = |failure: Failure| {
             Failure::usage(format!(
                 "the backup in {} is incremental, and its base backup cannot be opened: \
@@ -398,7 +402,7 @@ impl BaseBackupRef {
                 folder.name()
             ))
         };
-        let base = folder.open_base(&self.target).map_err(missing)?;
+        let base = folder.open_base_backup(&self.target).map_err(missing)?;
         let manifest = Manifest::open(&base).map_err(missing)?;
         if manifest.id == self.id {
             return Ok((base, manifest));

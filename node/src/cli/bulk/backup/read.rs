@@ -16,20 +16,20 @@ use bytes::Bytes;
 use flate2::bufread::{GzDecoder, MultiGzDecoder};
 use quorate_wire::{
     ErrorCode, Name,
-    name::{KEY_BYTES_MAX, SORT_BYTES_MAX},
+    record_name::{KEY_BYTES_MAX, SORT_BYTES_MAX},
 };
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
     encryption::{BackupKeys, RecipientArgs},
-    folder::Folder,
-    manifest::{BucketBackup, FilePair, KeyPosition, Manifest, decode_name},
+    folder::BackupFolder,
+    manifest::{BucketBackup, KeyPosition, Manifest, RecordAndIndexFiles, decode_key_and_sort},
 };
 use crate::cli::{
     bulk::record::{self, BulkRecord, RECORD_LINE_BYTES_MAX, ValueSummary},
     failure::Failure,
-    terminal::output::note,
+    terminal::output::print_note,
 };
 
 /// The special hash value that marks a key as deleted in a backup's index file.
@@ -40,7 +40,7 @@ const INDEX_FILE_BYTES_MAX: u64 = 256 << 20;
 /// An upper bound on a block's uncompressed size (excluding its last line), and on its line in the index.
 const BLOCK_BYTES_MAX: usize = 1 << 20;
 /// The prefix of every record's JSON line.
-const RECORD_START: &[u8] = b"{\"key";
+const RECORD_LINE_PREFIX: &[u8] = b"{\"key";
 
 /// The options of every command that reads a backup.
 #[derive(Debug, clap::Args)]
@@ -56,16 +56,16 @@ pub(super) struct ChainArgs {
 }
 
 impl ChainArgs {
-    pub(super) fn folder(&self, target: &Path) -> Result<Folder, Failure> {
+    pub(super) fn open_folder(&self, target: &Path) -> Result<BackupFolder, Failure> {
         let keys = BackupKeys::from_args(&RecipientArgs::default(), &self.identity)?;
-        Folder::open(target, &Arc::new(keys))
+        BackupFolder::open(target, &Arc::new(keys))
     }
 
     /// Opens a finished backup and all its base backups.
     pub(super) fn open(&self, target: &Path) -> Result<BackupChain, Failure> {
-        let folder = self.folder(target)?;
+        let folder = self.open_folder(target)?;
         let manifest = Manifest::open(&folder)?;
-        let bases = BackupChain::open_bases(&folder, &manifest, &self.base)?;
+        let bases = BackupChain::open_base_backups(&folder, &manifest, &self.base)?;
         let mut layers = vec![(folder, manifest)];
         layers.extend(bases.into_iter().flat_map(|chain| chain.layers));
         Ok(BackupChain::new(layers))
@@ -112,7 +112,7 @@ struct IndexEntryLine {
 /// A backup and the earlier backups that it builds on, the newest first.
 #[derive(Debug)]
 pub(super) struct BackupChain {
-    pub(super) layers: Vec<(Folder, Manifest)>,
+    pub(super) layers: Vec<(BackupFolder, Manifest)>,
     /// The first failure to read an index file in [`Self::index_entries`], on any thread.
     index_failure: OnceLock<Failure>,
 }
@@ -127,7 +127,7 @@ pub(super) struct BackupCorruption {
 }
 
 impl BackupChain {
-    const fn new(layers: Vec<(Folder, Manifest)>) -> Self {
+    const fn new(layers: Vec<(BackupFolder, Manifest)>) -> Self {
         Self {
             layers,
             index_failure: OnceLock::new(),
@@ -136,19 +136,19 @@ impl BackupChain {
 
     /// Opens the chain of base backups of `manifest`, if any. Each base is looked up among the user's `bases`
     /// first, and then in the parent directory of the backup that refers to it.
-    pub(super) fn open_bases(
-        folder: &Folder,
+    pub(super) fn open_base_backups(
+        folder: &BackupFolder,
         manifest: &Manifest,
         bases: &[PathBuf],
     ) -> Result<Option<Self>, Failure> {
         let mut named = HashMap::new();
         for base in bases {
-            let base = Folder::open(base, &folder.keys)?;
+            let base = BackupFolder::open(base, &folder.keys)?;
             let manifest = Manifest::open(&base)?;
             named.insert(manifest.id.clone(), (base, manifest));
         }
         let mut seen = BTreeSet::from([manifest.id.clone()]);
-        let mut layers: Vec<(Folder, Manifest)> = Vec::new();
+        let mut layers: Vec<(BackupFolder, Manifest)> = Vec::new();
         loop {
             let (folder, manifest) = layers
                 .last()
@@ -170,16 +170,16 @@ impl BackupChain {
         }
     }
 
-    pub(super) fn newest(&self) -> &Manifest {
+    pub(super) fn newest_manifest(&self) -> &Manifest {
         &self.layers[0].1
     }
 
     /// Returns the backups of a bucket, newest first, as long as they have the same key order. Files with
     /// different orders cannot be merged, so the first backup after a change of order is a full one.
-    pub(super) fn layers_of<'a>(
+    pub(super) fn backups_of_bucket<'a>(
         &'a self,
         bucket: &'a str,
-    ) -> impl Iterator<Item = (&'a Folder, &'a Manifest, &'a BucketBackup)> {
+    ) -> impl Iterator<Item = (&'a BackupFolder, &'a Manifest, &'a BucketBackup)> {
         let mut newest = None;
         self.layers
             .iter()
@@ -187,7 +187,7 @@ impl BackupChain {
                 Some((folder, manifest, manifest.bucket(bucket)?))
             })
             .take_while(move |(_, manifest, _)| {
-                let order = manifest.key_order(bucket);
+                let order = manifest.key_order_settings(bucket);
                 *newest.get_or_insert(order) == order
             })
     }
@@ -199,20 +199,22 @@ impl BackupChain {
         &'a self,
         bucket: &'a str,
     ) -> impl Iterator<Item = (KeyPosition, IndexEntry)> {
-        let layers = self.layers_of(bucket).map(|(folder, manifest, part)| {
-            let files = &part.files;
-            let blocks = files
-                .iter()
-                .filter_map(move |pair| {
-                    index_file(folder, pair)
-                        .map_err(|failure| self.index_failure.get_or_init(|| failure))
-                        .ok()
-                })
-                .flat_map(blocks);
-            let keys = blocks.flat_map(|(_, keys)| keys);
-            keys.map(move |(key, entry)| Some((manifest.position(bucket, key), entry)))
-        });
-        merge_layers(layers.collect(), |entry| entry)
+        let layers = self
+            .backups_of_bucket(bucket)
+            .map(|(folder, manifest, part)| {
+                let files = &part.files;
+                let blocks = files
+                    .iter()
+                    .filter_map(move |pair| {
+                        read_index_file(folder, pair)
+                            .map_err(|failure| self.index_failure.get_or_init(|| failure))
+                            .ok()
+                    })
+                    .flat_map(parse_index_blocks);
+                let keys = blocks.flat_map(|(_, keys)| keys);
+                keys.map(move |(key, entry)| Some((manifest.key_sort_position(bucket, key), entry)))
+            });
+        merge_newest_wins(layers.collect(), |entry| entry)
     }
 
     /// Fails if any iterator from [`Self::index_entries`] has skipped an index file.
@@ -226,13 +228,15 @@ impl BackupChain {
 
     /// Returns a function that looks up the digest and size of a key's values in the backup. Call the
     /// function with keys sorted by ring token and key.
-    pub(super) fn summary_lookup<'a>(
+    pub(super) fn value_digest_lookup<'a>(
         &'a self,
         bucket: &'a str,
     ) -> impl FnMut(&Name) -> Option<ValueSummary> {
         let mut entries = self.index_entries(bucket).peekable();
         move |key| {
-            let position = self.newest().position(bucket, key.clone());
+            let position = self
+                .newest_manifest()
+                .key_sort_position(bucket, key.clone());
             while entries.next_if(|(there, _)| *there < position).is_some() {}
             entries.next_if(|(there, _)| *there == position)?.1.summary
         }
@@ -245,43 +249,46 @@ impl BackupChain {
         bucket: &'a str,
         corruption: &'a RefCell<BackupCorruption>,
     ) -> impl Iterator<Item = (KeyPosition, StoredRecord)> {
-        let layers = self.layers_of(bucket).map(|(folder, manifest, part)| {
-            let files = &part.files;
-            let records = files
-                .iter()
-                .flat_map(move |pair| read(folder, pair, corruption));
-            records
-                .map(move |entry| entry.map(|(key, found)| (manifest.position(bucket, key), found)))
-        });
+        let layers = self
+            .backups_of_bucket(bucket)
+            .map(|(folder, manifest, part)| {
+                let files = &part.files;
+                let records = files
+                    .iter()
+                    .flat_map(move |pair| read_or_salvage_records(folder, pair, corruption));
+                records.map(move |entry| {
+                    entry.map(|(key, found)| (manifest.key_sort_position(bucket, key), found))
+                })
+            });
         // Omit the keys that the newest backup could not read, because their base values may be stale.
         let unreadable = self
-            .newest()
+            .newest_manifest()
             .bucket(bucket)
             .into_iter()
             .flat_map(|part| &part.unreadable);
-        let unreadable: BTreeSet<Name> = unreadable.map(|key| decode_name(key)).collect();
-        merge_layers(layers.collect(), |_| StoredRecord::Corrupt)
+        let unreadable: BTreeSet<Name> = unreadable.map(|key| decode_key_and_sort(key)).collect();
+        merge_newest_wins(layers.collect(), |_| StoredRecord::Corrupt)
             .filter(move |((_, key), _)| !unreadable.contains(key))
     }
 }
 
 /// Checks that a backup can be resumed, or be the base of an incremental one: its keys can be read, and no
 /// file is missing or truncated. For an unfinished backup, also verifies the hashes of the record files.
-pub(super) fn check_reusable(
-    folder: &Folder,
+pub(super) fn check_usable_as_base(
+    folder: &BackupFolder,
     manifest: &Manifest,
     advice: &str,
 ) -> Result<(), Failure> {
     for pair in manifest.buckets.iter().flat_map(|part| &part.files) {
         let records = pair.records_file();
         let is_intact = if manifest.ended.is_some() {
-            folder.size(&records)? == Some(pair.bytes)
+            folder.file_size(&records)? == Some(pair.bytes)
         } else {
-            has_hash(&record_file(folder, pair)?, &pair.blake3)
+            matches_hash(&read_record_file(folder, pair)?, &pair.blake3)
         };
         let corrupt = if !is_intact {
             records
-        } else if intact_index(folder, pair).is_none() {
+        } else if read_validated_index(folder, pair).is_none() {
             pair.keys_file()
         } else {
             continue;
@@ -299,7 +306,7 @@ pub(super) fn check_reusable(
 ///
 /// `None` is a gap: entries whose keys are unknown. An older entry that falls into a gap may be outdated, and
 /// is passed through `mark_stale`.
-fn merge_layers<T>(
+fn merge_newest_wins<T>(
     layers: Vec<impl Iterator<Item = Option<(KeyPosition, T)>>>,
     mark_stale: fn(T) -> T,
 ) -> impl Iterator<Item = (KeyPosition, T)> {
@@ -340,12 +347,12 @@ fn merge_layers<T>(
 /// A compressed block of a file of records: its offset, and the index entries of its keys.
 type IndexedBlock = (usize, Vec<(Name, IndexEntry)>);
 
-fn has_hash(bytes: &[u8], hash: &str) -> bool {
+fn matches_hash(bytes: &[u8], hash: &str) -> bool {
     blake3::hash(bytes).to_string() == hash
 }
 
 /// Returns a compressed record file, or empty bytes if it is missing.
-fn record_file(folder: &Folder, pair: &FilePair) -> Result<Bytes, Failure> {
+fn read_record_file(folder: &BackupFolder, pair: &RecordAndIndexFiles) -> Result<Bytes, Failure> {
     // Read one extra byte, to detect a file that is longer than expected.
     let bytes_max = pair.bytes.min(RECORD_FILE_BYTES_MAX) + 1;
     Ok(folder
@@ -355,22 +362,22 @@ fn record_file(folder: &Folder, pair: &FilePair) -> Result<Bytes, Failure> {
 }
 
 /// Returns a compressed index file. Fails if it is missing or its hash does not match.
-fn index_file(folder: &Folder, pair: &FilePair) -> Result<Bytes, Failure> {
+fn read_index_file(folder: &BackupFolder, pair: &RecordAndIndexFiles) -> Result<Bytes, Failure> {
     let file = pair.keys_file();
     let bytes = folder.read(&file, INDEX_FILE_BYTES_MAX)?;
-    let intact = bytes.filter(|bytes| has_hash(bytes, &pair.keys_blake3));
+    let intact = bytes.filter(|bytes| matches_hash(bytes, &pair.keys_blake3));
     intact.map(Bytes::from).ok_or_else(|| {
         let message = format!("{} is corrupt or missing", folder.display_path(&file));
         Failure::new(ErrorCode::Internal, message)
     })
 }
 
-/// Like [`index_file`], but also checks the key count against the manifest, and that block offsets increase.
-fn intact_index(folder: &Folder, pair: &FilePair) -> Option<Bytes> {
-    let index = index_file(folder, pair).ok()?;
+/// Like [`read_index_file`], but also checks the key count against the manifest, and that block offsets increase.
+fn read_validated_index(folder: &BackupFolder, pair: &RecordAndIndexFiles) -> Option<Bytes> {
+    let index = read_index_file(folder, pair).ok()?;
     let mut left = pair.records;
     let mut last = None;
-    for (at, keys) in blocks(index.clone()) {
+    for (at, keys) in parse_index_blocks(index.clone()) {
         left = left.checked_sub(keys.len() as u64)?;
         if last.replace(at) >= Some(at) {
             return None;
@@ -380,8 +387,8 @@ fn intact_index(folder: &Folder, pair: &FilePair) -> Option<Bytes> {
 }
 
 /// Parses an index file, up to its first bad line.
-fn blocks(index: Bytes) -> impl Iterator<Item = IndexedBlock> {
-    lines(MultiGzDecoder::new(Cursor::new(index)), BLOCK_BYTES_MAX).map_while(|line| {
+fn parse_index_blocks(index: Bytes) -> impl Iterator<Item = IndexedBlock> {
+    bounded_lines(MultiGzDecoder::new(Cursor::new(index)), BLOCK_BYTES_MAX).map_while(|line| {
         let block: IndexBlock = serde_json::from_slice(&line).ok()?;
         let keys = block.keys.into_iter().map(|entry| {
             let key = record::decode_key(
@@ -390,7 +397,7 @@ fn blocks(index: Bytes) -> impl Iterator<Item = IndexedBlock> {
             );
             let IndexEntryLine { hash, summary, .. } = entry;
             Some((
-                key.ok().filter(has_valid_length)?,
+                key.ok().filter(has_valid_key_length)?,
                 IndexEntry { hash, summary },
             ))
         });
@@ -401,32 +408,32 @@ fn blocks(index: Bytes) -> impl Iterator<Item = IndexedBlock> {
 /// Reads a record file. If the file is corrupt, decodes each block separately and checks its records against
 /// the index. Yields `None` for lost records whose keys are unknown. `corruption` is complete only after the
 /// iterator is exhausted.
-fn read<'a>(
-    folder: &Folder,
-    pair: &FilePair,
+fn read_or_salvage_records<'a>(
+    folder: &BackupFolder,
+    pair: &RecordAndIndexFiles,
     corruption: &'a RefCell<BackupCorruption>,
 ) -> Box<dyn Iterator<Item = Option<(Name, StoredRecord)>> + 'a> {
-    let data = record_file(folder, pair)
-        .inspect_err(|failure| note(&format!("warning: {failure}")))
+    let data = read_record_file(folder, pair)
+        .inspect_err(|failure| print_note(&format!("warning: {failure}")))
         .unwrap_or_default();
-    let is_intact = has_hash(&data, &pair.blake3);
+    let is_intact = matches_hash(&data, &pair.blake3);
     if !is_intact {
         corruption
             .borrow_mut()
             .files
             .push(folder.display_path(&pair.records_file()));
     }
-    match intact_index(folder, pair) {
+    match read_validated_index(folder, pair) {
         Some(index) if !is_intact => {
             return Box::new(
-                blocks(index)
+                parse_index_blocks(index)
                     .flat_map(move |block| salvage_block(&data, block))
                     .map(Some),
             );
         }
         Some(index) => {
-            let mut records = records_in(data);
-            let keys = blocks(index).flat_map(|(_, keys)| keys);
+            let mut records = parse_compressed_records(data);
+            let keys = parse_index_blocks(index).flat_map(|(_, keys)| keys);
             return Box::new(keys.map(move |(key, _)| {
                 let record = records.next().flatten().filter(|record| record.key == key);
                 Some((
@@ -442,17 +449,17 @@ fn read<'a>(
     }
     // The index is unusable. Count all records as lost, and subtract each one that can be read.
     corruption.borrow_mut().unknown_keys += pair.records;
-    let records = records_in(intact_blocks(&data)).chain([None]);
+    let records = parse_compressed_records(intact_blocks(&data)).chain([None]);
     Box::new((0..pair.records).zip(records).map(move |(_, record)| {
-        let record = record.filter(|record| has_valid_length(&record.key))?;
+        let record = record.filter(|record| has_valid_key_length(&record.key))?;
         corruption.borrow_mut().unknown_keys -= 1;
         Some((record.key.clone(), StoredRecord::Intact(record)))
     }))
 }
 
 /// Returns the record in each line of a compressed file, or `None` for an invalid line.
-fn records_in(data: Bytes) -> impl Iterator<Item = Option<BulkRecord>> {
-    lines(
+fn parse_compressed_records(data: Bytes) -> impl Iterator<Item = Option<BulkRecord>> {
+    bounded_lines(
         MultiGzDecoder::new(Cursor::new(data)),
         RECORD_LINE_BYTES_MAX,
     )
@@ -476,7 +483,7 @@ fn intact_blocks(data: &Bytes) -> Bytes {
 fn salvage_block(data: &[u8], (at, keys): IndexedBlock) -> Vec<(Name, StoredRecord)> {
     let mut block = HashMap::new();
     let mut bytes = 0;
-    for line in lines(
+    for line in bounded_lines(
         GzDecoder::new(data.get(at..).unwrap_or_default()),
         RECORD_LINE_BYTES_MAX,
     ) {
@@ -502,13 +509,13 @@ fn salvage_block(data: &[u8], (at, keys): IndexedBlock) -> Vec<(Name, StoredReco
     found.collect()
 }
 
-fn has_valid_length(name: &Name) -> bool {
+fn has_valid_key_length(name: &Name) -> bool {
     name.key.len() <= KEY_BYTES_MAX && name.sort.len() <= SORT_BYTES_MAX
 }
 
 /// Yields lines including their newline, and stops at the first read error. A line is replaced by an empty
 /// one if it exceeds `bytes_max`, or if it exceeds [`BLOCK_BYTES_MAX`] and is not a record.
-fn lines(text: impl Read, bytes_max: usize) -> impl Iterator<Item = Vec<u8>> {
+fn bounded_lines(text: impl Read, bytes_max: usize) -> impl Iterator<Item = Vec<u8>> {
     let mut text = BufReader::new(text);
     iter::from_fn(move || {
         let mut line = Vec::new();
@@ -521,7 +528,7 @@ fn lines(text: impl Read, bytes_max: usize) -> impl Iterator<Item = Vec<u8>> {
                 return Some(line);
             }
             if line.len() >= bytes_max
-                || !line.starts_with(RECORD_START)
+                || !line.starts_with(RECORD_LINE_PREFIX)
                 || line.try_reserve(BLOCK_BYTES_MAX).is_err()
             {
                 return text.skip_until(b'\n').ok().map(|_| Vec::new());
@@ -540,20 +547,23 @@ mod tests {
     fn lost_entries_invalidate_only_base_entries_in_their_range() {
         let layers = [("b?d", '2'), ("c?", '1'), ("abcde", '0')].map(|(keys, age)| {
             keys.bytes().map(move |key| {
-                let position = ((Token::of(0, "b", b"k"), usize::from(key)), Name::from("k"));
+                let position = (
+                    (Token::for_key(0, "b", b"k"), usize::from(key)),
+                    Name::from("k"),
+                );
                 (key != b'?').then_some((position, age))
             })
         });
-        let merged = merge_layers(layers.into(), |_| '?').map(|(_, age)| age);
+        let merged = merge_newest_wins(layers.into(), |_| '?').map(|(_, age)| age);
         assert_eq!(merged.collect::<String>(), "02?2?");
     }
 
     #[test]
     fn oversized_line_does_not_affect_other_lines() {
         let long = [&vec![b'x'; 3 * BLOCK_BYTES_MAX][..], b"\n"].concat();
-        let text = [&long[..], RECORD_START, &long[..], b"last\n"].concat();
+        let text = [&long[..], RECORD_LINE_PREFIX, &long[..], b"last\n"].concat();
         let kept = |bytes_max| -> Vec<bool> {
-            lines(&text[..], bytes_max)
+            bounded_lines(&text[..], bytes_max)
                 .map(|line| !line.is_empty())
                 .collect()
         };

@@ -3,8 +3,8 @@
 //! A repeated restore compares every key with the cluster again, because clients may have changed the
 //! keys that an interrupted run wrote. Its checkpoint only records that the bucket is partly restored.
 
+mod bucket_settings;
 mod counts;
-mod settings;
 mod writes;
 
 use std::{
@@ -21,30 +21,35 @@ use quorate_wire::{BucketInfo, BucketOptions, ErrorCode, IndexInfo, Mode, Restor
 use serde_json::json;
 
 use self::{
+    bucket_settings::{
+        Replication, create_bucket, raise_version_floor, safe_strong_version_floor,
+        to_bucket_options,
+    },
     counts::RestoreCounts,
-    settings::{Replication, create, options, raise_floor, version_floor_above},
     writes::RestoreWrites,
 };
 use super::{
-    access::{self, AccessPlan, AccessScope},
+    access_rules::{self, AccessRestorePlan, RulesToRestore},
+    key_selection::SelectionArgs,
     manifest::{BucketBackup, Manifest},
     read::{BackupChain, BackupCorruption, ChainArgs, StoredRecord},
-    selection::SelectionArgs,
     totals::BackupTotals,
 };
 use crate::cli::{
     bulk::{
         batcher::Batchers,
-        checkpoint::Checkpoint,
-        progress::{ProgressTask, stuck_on_full_disks},
-        record::{RecordResult, RecordWriter, RestoreStart, WritePurpose, check_same_bucket},
+        progress::{ProgressTask, wait_for_full_disk_stall},
+        progress_counters::BulkTally,
+        record::{
+            RecordResult, RecordWriter, RestoreStartTime, WritePurpose, check_bucket_not_dropped,
+        },
+        restore_marker::Checkpoint,
         retry::Backoff,
-        tally::BulkTally,
     },
     failure::Failure,
     terminal::{
-        output::{Out, note},
-        quoting::show_name,
+        output::{Out, print_note},
+        quoting::show_key_and_sort,
     },
 };
 
@@ -84,7 +89,7 @@ pub(crate) struct RestoreArgs {
 }
 
 /// A bucket of the backup, and the bucket of this cluster into which it is restored.
-struct Destination<'a> {
+struct DestinationBucket<'a> {
     /// The replication settings to use if the restore creates the bucket.
     replicas: Replication,
     backup: &'a BucketBackup,
@@ -104,7 +109,7 @@ impl RestoreArgs {
     ) -> Result<u8, Failure> {
         let began = Instant::now();
         let chain = self.chain.open(&self.target)?;
-        let dests = self.destinations(client, &chain).await?;
+        let dests = self.select_destination_buckets(client, &chain).await?;
         // Fetch the cluster time only if the restore needs its start time: `--replace` keeps newer values,
         // last-write-wins writes are backdated to before the start, strong buckets derive version numbers
         // from it, and a dry run uses it to find expired keys.
@@ -112,18 +117,18 @@ impl RestoreArgs {
             .iter()
             .any(|dest| dest.backup.settings.mode != Mode::Siblings);
         let start = if self.replace || self.dry_run || is_timed {
-            Some(RestoreStart::fetch(client, began, retry_for).await?)
+            Some(RestoreStartTime::fetch_start_time(client, began, retry_for).await?)
         } else {
             None
         };
-        let mut access = Box::pin(self.plan_access(client, &chain, retry_for)).await?;
-        Box::pin(check_allowed(client, retry_for)).await?;
+        let mut access = Box::pin(self.plan_access_rules(client, &chain, retry_for)).await?;
+        Box::pin(check_restore_permission(client, retry_for)).await?;
         if !self.dry_run {
             // Apply the access rules first, so that revoked credentials can never read the restored data.
             Box::pin(access.apply(client, retry_for)).await?;
         }
         for warning in &access.warnings {
-            note(&format!("warning: {warning}"));
+            print_note(&format!("warning: {warning}"));
         }
         let tally = Arc::new(BulkTally::default());
         let keys: u64 = dests.iter().map(|dest| dest.backup.keys).sum();
@@ -143,13 +148,13 @@ impl RestoreArgs {
                 let checkpoint = Arc::new(
                     match writer.as_ref().filter(|_| self.writes_whole_buckets()) {
                         Some(writer) => {
-                            Checkpoint::open(client, &writer.bucket, Some(&input)).await
+                            Checkpoint::create_or_clear(client, &writer.bucket, Some(&input)).await
                         }
                         None => Checkpoint::default(),
                     },
                 );
                 checkpoints.push(checkpoint.clone());
-                Self::restore(
+                Self::restore_bucket(
                     &chain,
                     dest,
                     writer,
@@ -163,7 +168,7 @@ impl RestoreArgs {
             let restored = tokio::select! {
                 biased;
                 counts = restoring => counts,
-                failure = Self::full_disk_failure(client, &tally, keys), if retry_for.is_none() => Err(failure),
+                failure = Self::wait_for_full_disk_stall(client, &tally, keys), if retry_for.is_none() => Err(failure),
             };
             match restored {
                 Ok(counts) => rows.push((dest.name, counts)),
@@ -175,8 +180,8 @@ impl RestoreArgs {
         }
         progress.end().await;
         ended?;
-        Checkpoint::finish(checkpoints.iter().map(Arc::as_ref));
-        self.report(&totals, &rows, &access, began, out)
+        Checkpoint::remove_finished_markers(checkpoints.iter().map(Arc::as_ref));
+        self.print_summary(&totals, &rows, &access, began, out)
     }
 
     const fn writes_whole_buckets(&self) -> bool {
@@ -184,14 +189,14 @@ impl RestoreArgs {
     }
 
     /// Decides which grants and revocations of the backup to apply.
-    async fn plan_access(
+    async fn plan_access_rules(
         &self,
         client: &Client,
         chain: &BackupChain,
         retry_for: Option<Duration>,
-    ) -> Result<AccessPlan, Failure> {
-        let mut plan = AccessPlan::default();
-        let manifest = chain.newest();
+    ) -> Result<AccessRestorePlan, Failure> {
+        let mut plan = AccessRestorePlan::default();
+        let manifest = chain.newest_manifest();
         // A backup that was taken without the role `admin` has no rules, but its base may.
         let mut manifests = chain.layers.iter().map(|(_, manifest)| manifest);
         let Some((source, saved)) = manifests.find_map(|one| Some((one, one.access.as_ref()?)))
@@ -202,17 +207,17 @@ impl RestoreArgs {
             );
             return Ok(plan);
         };
-        let Some(current) = access::fetch(client, retry_for).await? else {
+        let Some(current) = access_rules::fetch(client, retry_for).await? else {
             return Ok(plan);
         };
         let default = client.admin().bucket(DEFAULT_BUCKET).await?;
-        let here = incarnation(&default);
+        let here = cluster_instance_id(&default);
         let is_original = here.is_some()
             && manifest
                 .buckets
                 .iter()
-                .any(|part| incarnation(&part.settings) == here);
-        let is_recreated = !is_original && manifest.cluster == Manifest::cluster_of(client);
+                .any(|part| cluster_instance_id(&part.settings) == here);
+        let is_recreated = !is_original && manifest.cluster == Manifest::cluster_id_text(client);
         let is_whole = self.bucket.is_empty() && self.name.is_none();
         let input = format!("grants of {}", manifest.id);
         let has_no_own_grants = current.grants.is_empty()
@@ -229,21 +234,21 @@ impl RestoreArgs {
             if is_new
                 && (!is_recreated
                     || manifest.bucket(&name).is_some()
-                    || access::may_grant_bucket(saved, &name))
+                    || access_rules::any_grant_covers_bucket(saved, &name))
             {
-                is_new = !has_keys(client, &name).await?;
+                is_new = !bucket_has_keys(client, &name).await?;
             }
         }
         let scope = if self.grants || is_new {
-            AccessScope::Everything
+            RulesToRestore::Everything
         } else if is_whole || is_recreated {
-            AccessScope::Revocations
+            RulesToRestore::Revocations
         } else {
-            AccessScope::Nothing
+            RulesToRestore::Nothing
         };
-        plan = AccessPlan::new(saved, &current, scope);
+        plan = AccessRestorePlan::new(saved, &current, scope);
         if is_new && !self.dry_run {
-            plan.checkpoint = Checkpoint::open(client, &default, Some(&input)).await;
+            plan.checkpoint = Checkpoint::create_or_clear(client, &default, Some(&input)).await;
         }
         if !is_original {
             plan.warnings.push(format!(
@@ -260,7 +265,7 @@ impl RestoreArgs {
         format!(
             "{:?}",
             (
-                &chain.newest().id,
+                &chain.newest_manifest().id,
                 &part.settings.name,
                 self.merge,
                 self.replace
@@ -270,9 +275,9 @@ impl RestoreArgs {
 
     /// Waits until full disks have stalled the restore, and returns the error to report. Otherwise it
     /// never returns. `keys` is the total number of keys to restore.
-    async fn full_disk_failure(client: &Client, tally: &BulkTally, keys: u64) -> Failure {
+    async fn wait_for_full_disk_stall(client: &Client, tally: &BulkTally, keys: u64) -> Failure {
         let advice = "repeat this command";
-        let mut failure = stuck_on_full_disks(client, tally, advice).await;
+        let mut failure = wait_for_full_disk_stall(client, tally, advice).await;
         let done = tally.done_count();
         failure.message =
             format!("{failure}; {done} of {keys} keys were processed before the restore stopped");
@@ -280,14 +285,14 @@ impl RestoreArgs {
     }
 
     /// Selects the buckets to restore, and checks them all before anything is written.
-    async fn destinations<'a>(
+    async fn select_destination_buckets<'a>(
         &'a self,
         client: &Client,
         chain: &'a BackupChain,
-    ) -> Result<Vec<Destination<'a>>, Failure> {
-        let parts = &chain.newest().buckets;
+    ) -> Result<Vec<DestinationBucket<'a>>, Failure> {
+        let parts = &chain.newest_manifest().buckets;
         for name in &self.bucket {
-            if chain.newest().bucket(name).is_none() {
+            if chain.newest_manifest().bucket(name).is_none() {
                 let message = format!("the backup has no bucket {name}");
                 return Err(Failure::new(ErrorCode::UnknownBucket, message));
             }
@@ -316,22 +321,22 @@ impl RestoreArgs {
             } else {
                 None
             };
-            let replicas = Replication::choose(&part.settings, &ring, &existing);
+            let replicas = Replication::choose_replication(&part.settings, &ring, &existing);
             if let Some(bucket) = &bucket {
                 self.check_destination(client, chain, part, bucket).await?;
             } else if let Some(substitute) = &replicas.substitute_note {
-                note(&format!(
+                print_note(&format!(
                     "bucket {name} will use {substitute}; to replicate it differently, create the \
                      bucket before restoring"
                 ));
             } else if part.settings.n < DEFAULT_REPLICAS && replicas.placement.is_none() {
-                note(&format!(
+                print_note(&format!(
                     "bucket {name} will have a replication factor of only n={}, as in the backup; \
                      for more replicas, create the bucket before restoring",
                     part.settings.n
                 ));
             }
-            dests.push(Destination {
+            dests.push(DestinationBucket {
                 replicas,
                 backup: part,
                 bucket,
@@ -370,9 +375,9 @@ impl RestoreArgs {
         if Checkpoint::is_interrupted(client, bucket, &self.checkpoint_name(chain, part)).await {
             return Ok(());
         }
-        if has_keys(client, name).await? {
+        if bucket_has_keys(client, name).await? {
             if self.dry_run {
-                note(&format!(
+                print_note(&format!(
                     "bucket {name} already has keys, so the restore needs --merge or --replace"
                 ));
                 return Ok(());
@@ -396,8 +401,8 @@ impl RestoreArgs {
         &self,
         client: &Client,
         retry_for: Option<Duration>,
-        began: Option<RestoreStart>,
-        dest: &Destination<'_>,
+        began: Option<RestoreStartTime>,
+        dest: &DestinationBucket<'_>,
     ) -> Result<Option<Arc<RecordWriter>>, Failure> {
         let settings = &dest.backup.settings;
         let is_plain = self.writes_whole_buckets() && !(self.merge || self.replace);
@@ -406,14 +411,15 @@ impl RestoreArgs {
         // versions), because every write increases the version. This lets it run during a ring change.
         let keeps_floor = self.keys.is_partial()
             && dest.bucket.as_ref().is_some_and(|bucket| {
-                incarnation(bucket).is_some()
-                    && (incarnation(bucket), bucket.id) == (incarnation(settings), settings.id)
+                cluster_instance_id(bucket).is_some()
+                    && (cluster_instance_id(bucket), bucket.id)
+                        == (cluster_instance_id(settings), settings.id)
             });
         let raises_floor = settings.mode == Mode::Strong && !self.dry_run && !keeps_floor;
         let version_floor = match began.filter(|_| raises_floor) {
             Some(began) => {
                 let here = client.admin().bucket(DEFAULT_BUCKET).await?.version_bound;
-                Some(version_floor_above(
+                Some(safe_strong_version_floor(
                     settings,
                     here.unwrap_or_default(),
                     began.now_ms(),
@@ -428,21 +434,26 @@ impl RestoreArgs {
                     version_floor,
                     ..settings.clone()
                 };
-                create(client, dest.name, dest.replicas.options(&settings)).await?
+                create_bucket(
+                    client,
+                    dest.name,
+                    dest.replicas.to_bucket_options(&settings),
+                )
+                .await?
             }
             Some(_) if version_floor.is_some() => {
-                raise_floor(client, dest.name, version_floor).await?
+                raise_version_floor(client, dest.name, version_floor).await?
             }
             // Only the default bucket gets the backup's settings. Any other existing bucket was
             // created by an operator, whose settings stay.
             Some(bucket) if is_plain && is_default && bucket.n == settings.n => {
-                note(&format!(
+                print_note(&format!(
                     "applying the settings from the backup to bucket {DEFAULT_BUCKET}"
                 ));
                 let changes = BucketOptions {
                     n: None,
                     mode: None,
-                    ..options(settings)
+                    ..to_bucket_options(settings)
                 };
                 client.admin().set_bucket(dest.name, changes.into()).await?
             }
@@ -466,7 +477,7 @@ impl RestoreArgs {
                 .create_index(dest.name, &index.name, &index.pointer, index.kind)
                 .await?;
             if dest.bucket.is_some() {
-                note(&format!(
+                print_note(&format!(
                     "created index {} of bucket {}, as in the backup; if it is no longer needed, remove it \
                      with `quorate index drop`",
                     index.name, dest.name
@@ -490,11 +501,11 @@ impl RestoreArgs {
         })))
     }
 
-    async fn restore(
+    async fn restore_bucket(
         chain: &BackupChain,
-        dest: &Destination<'_>,
+        dest: &DestinationBucket<'_>,
         writer: Option<Arc<RecordWriter>>,
-        start: Option<RestoreStart>,
+        start: Option<RestoreStartTime>,
         checkpoint: &Arc<Checkpoint>,
         tally: &Arc<BulkTally>,
         totals: &mut BackupTotals,
@@ -529,7 +540,7 @@ impl RestoreArgs {
                 } else {
                     Ok(RecordResult::Added)
                 };
-                counts.record(Ok((record, outcome)), totals)?;
+                counts.count_result(Ok((record, outcome)), totals)?;
                 continue;
             };
             pending.push(record, &mut counts, totals).await?;
@@ -538,11 +549,11 @@ impl RestoreArgs {
             pending.finish(&mut counts, totals).await?;
         }
         if let Some(writer) = &writer {
-            check_same_bucket(&writer.client, &writer.bucket).await?;
+            check_bucket_not_dropped(&writer.client, &writer.bucket).await?;
         }
         totals.add_unreadable(dest.backup, |key| selection.matches(key));
         let corruption = corruption.into_inner();
-        for key in selection.missing() {
+        for key in selection.unmatched_keys() {
             if corruption.unknown_keys == 0 {
                 counts.missing.push(key);
             } else {
@@ -554,25 +565,25 @@ impl RestoreArgs {
         Ok(counts)
     }
 
-    fn report(
+    fn print_summary(
         &self,
         totals: &BackupTotals,
         rows: &[(&str, RestoreCounts)],
-        access: &AccessPlan,
+        access: &AccessRestorePlan,
         began: Instant,
         out: &mut Out,
     ) -> Result<u8, Failure> {
         let failed: usize = rows.iter().map(|(_, counts)| counts.failure_count).sum();
         let is_missing = rows.iter().any(|(_, counts)| !counts.missing.is_empty());
         let exit = totals.exit_code() | u8::from(failed != 0 || is_missing);
-        let mut json = totals.json(began);
+        let mut json = totals.to_json(began);
         json["access"] = json!(access);
         json["dry_run"] = json!(self.dry_run);
-        let buckets = rows.iter().map(|(name, counts)| counts.json(name));
+        let buckets = rows.iter().map(|(name, counts)| counts.to_json(name));
         json["buckets"] = buckets.collect();
         out.print(json, || {
             let would = if self.dry_run { "would be " } else { "" };
-            let mut lines = access.lines(would);
+            let mut lines = access.describe_changes(would);
             for (name, counts) in rows {
                 lines.push(format!(
                     "{name}: {} keys {would}added, {} {would}replaced, {} already as in the backup, \
@@ -586,11 +597,11 @@ impl RestoreArgs {
                     ));
                 }
                 lines.extend(counts.missing.iter().map(|key| {
-                    format!("not in the backup, and left unchanged: {name} {}", show_name(key))
+                    format!("not in the backup, and left unchanged: {name} {}", show_key_and_sort(key))
                 }));
                 let failed = counts.failed.iter().take(FAILURES_SHOWN);
                 lines.extend(failed.map(|(key, failure)| {
-                    format!("not restored: {name} {}: {failure}", show_name(key))
+                    format!("not restored: {name} {}: {failure}", show_key_and_sort(key))
                 }));
                 if counts.failure_count > FAILURES_SHOWN {
                     let more = counts.failure_count - FAILURES_SHOWN;
@@ -601,7 +612,7 @@ impl RestoreArgs {
                 let option = if self.replace { "--replace" } else { "--merge" };
                 lines.push(format!("Fix the errors above, then repeat the restore with {option}"));
             }
-            lines.extend(totals.lines());
+            lines.extend(totals.corruption_report_lines());
             if exit == 0 && !self.dry_run {
                 let whole = if self.keys.is_partial() {
                     "the selection"
@@ -619,21 +630,24 @@ impl RestoreArgs {
 }
 
 /// Returns the id of this instance of the bucket's cluster. `None` before the first configuration change.
-fn incarnation(bucket: &BucketInfo) -> Option<u64> {
+fn cluster_instance_id(bucket: &BucketInfo) -> Option<u64> {
     bucket
         .version_bound
         .map(|bound| bound.incarnation)
         .filter(|id| *id != 0)
 }
 
-async fn has_keys(client: &Client, bucket: &str) -> Result<bool, Failure> {
+async fn bucket_has_keys(client: &Client, bucket: &str) -> Result<bool, Failure> {
     let mut keys = client.bucket(bucket).keys().limit(1).stream();
     Ok(keys.next().await.transpose()?.is_some())
 }
 
 /// Fails if the user's role does not allow restore requests. A node checks the role before it looks up the
 /// bucket, so a probe with an empty bucket name tests the permission without changing anything.
-async fn check_allowed(client: &Client, retry_for: Option<Duration>) -> Result<(), Failure> {
+async fn check_restore_permission(
+    client: &Client,
+    retry_for: Option<Duration>,
+) -> Result<(), Failure> {
     let tally = BulkTally::default();
     let mut backoff = Backoff::new(&tally, retry_for);
     let probe = raw::restore(client.put("", "probe", ""), Restore::default());

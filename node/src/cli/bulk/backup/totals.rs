@@ -7,16 +7,16 @@ use quorate_wire::Name;
 use serde_json::{Value, json};
 
 use super::{
-    manifest::{BucketBackup, decode_name},
+    manifest::{BucketBackup, decode_key_and_sort},
     read::BackupCorruption,
 };
-use crate::cli::{bulk::record::BulkRecord, terminal::quoting::show_name};
+use crate::cli::{bulk::record::BulkRecord, terminal::quoting::show_key_and_sort};
 
 /// The maximum number of corrupt keys that the text output lists.
-const KEYS_SHOWN: usize = 20;
+const CORRUPT_KEYS_SHOWN: usize = 20;
 /// Limits on the number and total size of the corrupt keys that are listed. Further keys are only counted.
 pub(super) const LISTED_KEYS_MAX: usize = 100_000;
-const NAME_BYTES_MAX: usize = 16 << 20;
+const LISTED_KEY_BYTES_MAX: usize = 16 << 20;
 
 /// The totals of a backup, a verification or a restore.
 #[derive(Debug, Default)]
@@ -33,14 +33,14 @@ pub(super) struct BackupTotals {
 }
 
 impl BackupTotals {
-    pub(super) fn count(&mut self, record: &BulkRecord) {
+    pub(super) fn count_record(&mut self, record: &BulkRecord) {
         self.keys += 1;
         self.siblings += record.siblings.len() as u64;
-        self.bytes += record.bytes();
+        self.bytes += record.size_bytes();
     }
 
     pub(super) fn count_corrupt(&mut self, bucket: &str, key: Name) {
-        if self.corrupt.len() < LISTED_KEYS_MAX && self.name_bytes < NAME_BYTES_MAX {
+        if self.corrupt.len() < LISTED_KEYS_MAX && self.name_bytes < LISTED_KEY_BYTES_MAX {
             self.name_bytes += bucket.len() + key.bytes();
             self.corrupt.push((bucket.to_owned(), key));
         } else {
@@ -62,7 +62,7 @@ impl BackupTotals {
         for key in part
             .unreadable
             .iter()
-            .map(|key| decode_name(key))
+            .map(|key| decode_key_and_sort(key))
             .filter(is_selected)
         {
             self.count_corrupt(&part.settings.name, key);
@@ -76,7 +76,7 @@ impl BackupTotals {
         )
     }
 
-    pub(super) fn json(&self, began: Instant) -> Value {
+    pub(super) fn to_json(&self, began: Instant) -> Value {
         let corrupt = self.corrupt.iter();
         let corrupt = corrupt.map(|(bucket, key)| view::json(BucketKeyView::new(bucket, key)));
         json!({
@@ -88,17 +88,19 @@ impl BackupTotals {
     }
 
     /// Returns the lines that list the corrupt files and keys.
-    pub(super) fn lines(&self) -> Vec<String> {
+    pub(super) fn corruption_report_lines(&self) -> Vec<String> {
         let mut lines: Vec<String> = Vec::new();
         lines.extend(
             self.corrupt_files
                 .iter()
                 .map(|file| format!("corrupt file: {file}")),
         );
-        let keys = self.corrupt.iter().take(KEYS_SHOWN);
-        lines.extend(keys.map(|(bucket, key)| format!("corrupt: {bucket} {}", show_name(key))));
-        if self.corrupt.len() > KEYS_SHOWN {
-            let more = self.corrupt.len() - KEYS_SHOWN;
+        let keys = self.corrupt.iter().take(CORRUPT_KEYS_SHOWN);
+        lines.extend(
+            keys.map(|(bucket, key)| format!("corrupt: {bucket} {}", show_key_and_sort(key))),
+        );
+        if self.corrupt.len() > CORRUPT_KEYS_SHOWN {
+            let more = self.corrupt.len() - CORRUPT_KEYS_SHOWN;
             lines.push(format!(
                 "{more} more keys are corrupt; use --output json to list them"
             ));

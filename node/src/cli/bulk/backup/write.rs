@@ -13,8 +13,10 @@ use serde::Serialize;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
-    folder::Folder,
-    manifest::{BucketBackup, FilePair, KeyPosition, Manifest, ResumePoint, encode_name},
+    folder::BackupFolder,
+    manifest::{
+        BucketBackup, KeyPosition, Manifest, RecordAndIndexFiles, ResumePoint, encode_key_and_sort,
+    },
     read::{BackupChain, DELETED_HASH, IndexEntry},
 };
 use crate::cli::{
@@ -49,7 +51,7 @@ struct IndexEntryView<'a> {
 
 /// Writes the backup files of one bucket: the bucket that was added to the manifest last.
 pub(super) struct BucketWriter<'a, I: Iterator<Item = (KeyPosition, IndexEntry)>> {
-    folder: &'a Folder,
+    folder: &'a BackupFolder,
     file_suffix: String,
     manifest: &'a mut Manifest,
     base: Option<&'a BackupChain>,
@@ -69,7 +71,7 @@ pub(super) struct BucketWriter<'a, I: Iterator<Item = (KeyPosition, IndexEntry)>
 
 impl<'a, I: Iterator<Item = (KeyPosition, IndexEntry)>> BucketWriter<'a, I> {
     pub(super) fn new(
-        folder: &'a Folder,
+        folder: &'a BackupFolder,
         manifest: &'a mut Manifest,
         base: Option<&'a BackupChain>,
         base_entries: I,
@@ -91,11 +93,11 @@ impl<'a, I: Iterator<Item = (KeyPosition, IndexEntry)>> BucketWriter<'a, I> {
         };
         // When resuming an interrupted incremental backup, skip the base backup's keys that were
         // already compared.
-        if let Some(next) = writer.bucket().resume_at.clone()
+        if let Some(next) = writer.current_bucket_entry().resume_at.clone()
             && !next.key().key.is_empty()
         {
             writer.last_key = next.key();
-            let last = writer.position(next.key());
+            let last = writer.key_sort_position(next.key());
             while writer
                 .base_entries
                 .next_if(|(position, _)| *position <= last)
@@ -105,7 +107,7 @@ impl<'a, I: Iterator<Item = (KeyPosition, IndexEntry)>> BucketWriter<'a, I> {
         writer
     }
 
-    fn bucket(&mut self) -> &mut BucketBackup {
+    fn current_bucket_entry(&mut self) -> &mut BucketBackup {
         if self.manifest.buckets.is_empty() {
             self.manifest.buckets.push(BucketBackup::default());
         }
@@ -113,22 +115,22 @@ impl<'a, I: Iterator<Item = (KeyPosition, IndexEntry)>> BucketWriter<'a, I> {
         &mut self.manifest.buckets[last]
     }
 
-    fn position(&mut self, key: Name) -> KeyPosition {
-        let bucket = self.bucket().settings.name.clone();
-        self.manifest.position(&bucket, key)
+    fn key_sort_position(&mut self, key: Name) -> KeyPosition {
+        let bucket = self.current_bucket_entry().settings.name.clone();
+        self.manifest.key_sort_position(&bucket, key)
     }
 
     /// Writes the changed records of a page to the open file. The bucket's last page also closes the file.
     pub(super) fn append_page(&mut self, page: ValuePage) -> Result<(), Failure> {
-        let unreadable = page.corrupt.iter().map(|(key, _)| encode_name(key));
-        self.bucket().unreadable.extend(unreadable);
-        self.bucket().keys_read += page.records.len() as u64;
+        let unreadable = page.corrupt.iter().map(|(key, _)| encode_key_and_sort(key));
+        self.current_bucket_entry().unreadable.extend(unreadable);
+        self.current_bucket_entry().keys_read += page.records.len() as u64;
         let mut records = page.records.into_iter().peekable();
         for (key, summary) in page.summaries {
             let mut entry = None;
             if self.base_entries.peek().is_some() {
-                let position = self.position(key.clone());
-                self.mark_deleted_before(Some(&position))?;
+                let position = self.key_sort_position(key.clone());
+                self.write_deletion_markers_up_to(Some(&position))?;
                 entry = self.base_entries.next_if(|(there, _)| *there == position);
             }
             if let Some(record) = records.next_if(|record| record.key == key) {
@@ -136,17 +138,17 @@ impl<'a, I: Iterator<Item = (KeyPosition, IndexEntry)>> BucketWriter<'a, I> {
                 let hash = xxh3_64(&line);
                 let summary = Some(summary);
                 if entry.is_none_or(|(_, entry)| entry.hash != hash) {
-                    self.add(record.key, IndexEntry { hash, summary }, &line)?;
+                    self.append_record(record.key, IndexEntry { hash, summary }, &line)?;
                 }
             }
-            let part = self.bucket();
+            let part = self.current_bucket_entry();
             part.keys += 1;
             part.siblings = part.siblings.saturating_add(summary.siblings);
             part.bytes = part.bytes.saturating_add(summary.bytes);
             self.last_key = key;
         }
         if page.cursor.is_none() {
-            self.mark_deleted_before(None)?;
+            self.write_deletion_markers_up_to(None)?;
         }
         // If an index of the base backup was unreadable, deletion markers are missing. Fail before the
         // manifest lists this file, because a resumed backup would keep it.
@@ -163,10 +165,16 @@ impl<'a, I: Iterator<Item = (KeyPosition, IndexEntry)>> BucketWriter<'a, I> {
 
     /// Writes a deletion marker for each key that the base backup has, but the bucket no longer
     /// lists. Covers the keys before `position`, or all remaining keys if `position` is `None`.
-    fn mark_deleted_before(&mut self, position: Option<&KeyPosition>) -> Result<(), Failure> {
+    fn write_deletion_markers_up_to(
+        &mut self,
+        position: Option<&KeyPosition>,
+    ) -> Result<(), Failure> {
         let before = |there: &KeyPosition| position.is_none_or(|position| there < position);
         while let Some(((_, key), entry)) = self.base_entries.next_if(|(there, _)| before(there)) {
-            let is_unreadable = self.bucket().unreadable.contains(&encode_name(&key));
+            let is_unreadable = self
+                .current_bucket_entry()
+                .unreadable
+                .contains(&encode_key_and_sort(&key));
             if entry.hash != DELETED_HASH && !is_unreadable {
                 let record = BulkRecord {
                     key,
@@ -175,13 +183,13 @@ impl<'a, I: Iterator<Item = (KeyPosition, IndexEntry)>> BucketWriter<'a, I> {
                 let line = record.to_line();
                 let hash = DELETED_HASH;
                 let summary = None;
-                self.add(record.key, IndexEntry { hash, summary }, &line)?;
+                self.append_record(record.key, IndexEntry { hash, summary }, &line)?;
             }
         }
         Ok(())
     }
 
-    fn add(&mut self, key: Name, entry: IndexEntry, line: &[u8]) -> Result<(), Failure> {
+    fn append_record(&mut self, key: Name, entry: IndexEntry, line: &[u8]) -> Result<(), Failure> {
         self.lines.extend_from_slice(line);
         self.lines.push(b'\n');
         self.keys.push((key, entry));
@@ -222,8 +230,9 @@ impl<'a, I: Iterator<Item = (KeyPosition, IndexEntry)>> BucketWriter<'a, I> {
     /// Closes the open file, and records that the backup can be resumed at `cursor`.
     fn end_file(&mut self, cursor: Option<&[u8]>) -> Result<(), Failure> {
         self.write_files()?;
-        self.bucket().resume_at = cursor.map(|cursor| ResumePoint::new(cursor, &self.last_key));
-        self.manifest.store(self.folder)
+        self.current_bucket_entry().resume_at =
+            cursor.map(|cursor| ResumePoint::new(cursor, &self.last_key));
+        self.manifest.save_unfinished(self.folder)
     }
 
     fn write_files(&mut self) -> Result<(), Failure> {
@@ -235,9 +244,9 @@ impl<'a, I: Iterator<Item = (KeyPosition, IndexEntry)>> BucketWriter<'a, I> {
         self.bytes = 0;
         let folder = self.folder;
         let tag = self.file_suffix.clone();
-        let part = self.bucket();
+        let part = self.current_bucket_entry();
         if records != 0 {
-            let mut pair = FilePair {
+            let mut pair = RecordAndIndexFiles {
                 name: format!("{}.{}{tag}", part.settings.name, part.files.len() + 1),
                 records,
                 bytes: 0,

@@ -18,12 +18,12 @@ use tokio::{
 
 use super::{
     ImportRun, SEEN_KEYS_MAX,
-    lines::{ImportLine, LineResult},
+    line_reader::{ImportLine, LineResult},
     worker::{ImportWorker, QueuedLine},
 };
 use crate::cli::{
     bulk::{
-        checkpoint::ImportLock,
+        restore_marker::ImportLock,
         write_batches::{BatchCandidate, BatchResult, BatchWriter, CHUNK_BYTES},
     },
     failure::Failure,
@@ -34,7 +34,7 @@ const WORKER_QUEUE_LINES: usize = 8;
 /// The memory budget for the lines that workers hold, in KiB.
 const MEMORY_BUDGET_KIB: u32 = 16 << 10;
 /// The number of lines taken from the reader thread per call, to reduce wake-ups.
-const LINES_AT_ONCE: usize = 512;
+const LINES_PER_RECV: usize = 512;
 /// The longest wait for more lines from a slow pipe, before a partial chunk is written.
 const CHUNK_WAIT_MAX: Duration = Duration::from_millis(500);
 
@@ -44,7 +44,7 @@ pub(super) async fn write_all(
     worker: &Arc<ImportWorker>,
     mut lines: mpsc::Receiver<LineResult>,
 ) -> Result<(), Failure> {
-    let mut chunk = Chunk::read(run, &mut lines).await;
+    let mut chunk = Chunk::read_chunk(run, &mut lines).await;
     let _lock = match (chunk.lines.first(), run.bucket.mode) {
         (Some(first), Mode::Siblings | Mode::Counter) => {
             ImportLock::acquire(run.client, &run.bucket, first.key_hash()).await?
@@ -62,18 +62,18 @@ pub(super) async fn write_all(
     loop {
         if let Some(end) = chunk.end {
             // Even if the input ended with a read error, write the lines before it.
-            dispatcher.write(chunk.lines).await?;
+            dispatcher.write_chunk(chunk.lines).await?;
             dispatcher.finish().await?;
             return end;
         }
         chunk = if chunk.bytes > 2 * CHUNK_BYTES {
             // After a huge line, finish all writes before reading more, to bound the memory use.
-            dispatcher.write(chunk.lines).await?;
+            dispatcher.write_chunk(chunk.lines).await?;
             drop(dispatcher.memory.acquire_many(MEMORY_BUDGET_KIB).await);
-            Chunk::read(run, &mut lines).await
+            Chunk::read_chunk(run, &mut lines).await
         } else {
-            let next = async { Ok(Chunk::read(run, &mut lines).await) };
-            tokio::try_join!(next, dispatcher.write(chunk.lines))?.0
+            let next = async { Ok(Chunk::read_chunk(run, &mut lines).await) };
+            tokio::try_join!(next, dispatcher.write_chunk(chunk.lines))?.0
         };
     }
 }
@@ -88,12 +88,12 @@ struct Chunk {
 }
 
 impl Chunk {
-    async fn read(run: &ImportRun<'_>, lines: &mut mpsc::Receiver<LineResult>) -> Self {
+    async fn read_chunk(run: &ImportRun<'_>, lines: &mut mpsc::Receiver<LineResult>) -> Self {
         let mut chunk = Self::default();
         let mut next = Vec::new();
         let mut deadline = None;
         while chunk.bytes < CHUNK_BYTES && chunk.end.is_none() {
-            let receive = lines.recv_many(&mut next, LINES_AT_ONCE);
+            let receive = lines.recv_many(&mut next, LINES_PER_RECV);
             let received = match deadline {
                 Some(deadline) => timeout_at(deadline, receive).await,
                 None => Ok(receive.await),
@@ -105,7 +105,7 @@ impl Chunk {
                 match line {
                     Ok(Ok(line)) => {
                         deadline.get_or_insert_with(|| Instant::now() + CHUNK_WAIT_MAX);
-                        chunk.bytes += size_of::<ImportLine>() + line.bytes();
+                        chunk.bytes += size_of::<ImportLine>() + line.size_bytes();
                         chunk.lines.push(line);
                     }
                     Ok(Err(bad)) => run.tally.add_failure(
@@ -131,7 +131,7 @@ struct Dispatcher<'a> {
 }
 
 impl Dispatcher<'_> {
-    async fn write(&mut self, lines: Vec<ImportLine>) -> Result<(), Failure> {
+    async fn write_chunk(&mut self, lines: Vec<ImportLine>) -> Result<(), Failure> {
         // Counters cannot use write batches, because setting one takes several requests.
         let mut uses_batches = self.run.bucket.mode != Mode::Counter;
         if self.seen_keys.len() >= SEEN_KEYS_MAX {
@@ -139,7 +139,7 @@ impl Dispatcher<'_> {
             drop(self.memory.acquire_many(MEMORY_BUDGET_KIB).await);
             uses_batches &= !self.worker.has_postponed_lines();
         }
-        let repeats = self.find_repeats(&lines);
+        let repeats = self.find_repeated_keys(&lines);
         let candidates = lines
             .iter()
             .enumerate()
@@ -147,7 +147,7 @@ impl Dispatcher<'_> {
             .map(|(position, line)| BatchCandidate {
                 position,
                 key: &line.key,
-                bytes: line.bytes(),
+                bytes: line.size_bytes(),
             });
         let batch_writer = BatchWriter {
             client: self.run.client,
@@ -198,7 +198,7 @@ impl Dispatcher<'_> {
     }
 
     /// Returns for each line whether an earlier line is known to have the same key.
-    fn find_repeats(&mut self, lines: &[ImportLine]) -> Vec<bool> {
+    fn find_repeated_keys(&mut self, lines: &[ImportLine]) -> Vec<bool> {
         let mut in_chunk = HashSet::new();
         let is_repeat = |hash| {
             if self.seen_keys.len() < SEEN_KEYS_MAX {

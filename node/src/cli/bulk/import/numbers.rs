@@ -1,6 +1,6 @@
 //! Converts the numbers in a file to JSON, and to sort keys whose bytewise order is their numeric order.
 
-use quorate_core::storage::index;
+use quorate_core::storage::secondary_index;
 use quorate_wire::TermKind;
 
 /// Converts a cell to a JSON number without rounding. Normalises `+5`, `05` and `.5`, which JSON forbids.
@@ -15,7 +15,7 @@ pub(super) fn json_number(cell: &str) -> Option<String> {
         .trim_end_matches('.');
     let has_whole_part = digits.starts_with(|first: char| first.is_ascii_digit());
     let json = [sign, if has_whole_part { "" } else { "0" }, digits].concat();
-    index::encode_term(TermKind::Number, json.as_bytes()).map(|_| json)
+    secondary_index::encode_term(TermKind::Number, json.as_bytes()).map(|_| json)
 }
 
 /// Pads a number to `width` digits before the decimal point. Returns `None` if it is too wide, has an
@@ -55,7 +55,7 @@ pub(super) struct NumericOrderCheck {
 
 impl NumericOrderCheck {
     /// Returns whether `sort` is a number that may be out of order with the earlier ones.
-    pub(super) fn is_violated_by(&mut self, sort: &[u8]) -> bool {
+    pub(super) fn may_sort_out_of_order(&mut self, sort: &[u8]) -> bool {
         let text = str::from_utf8(sort).unwrap_or_default().trim();
         if !text.parse().is_ok_and(f64::is_finite) {
             return false;

@@ -15,17 +15,17 @@ use quorate_wire::{BucketInfo, ErrorCode, Mode};
 use tokio::sync::{mpsc, oneshot};
 
 use super::{
-    lines::{ImportLine, LineResult, LineSender, unzipped},
+    line_reader::{ImportLine, LineResult, LineSender, decompress_if_gzip},
     skipped_entries::{Omission, SkippedEntries},
 };
 use crate::cli::{
     bulk::{
         progress::ProgressTask,
-        record::{BulkRecord, BulkSibling, RestoreStart},
-        tally::BulkTally,
+        progress_counters::BulkTally,
+        record::{BulkRecord, BulkSibling, RestoreStartTime},
     },
     failure::Failure,
-    terminal::output::note,
+    terminal::output::print_note,
 };
 
 /// An open snapshot. Both passes read the same file, even if a server saves a new one under its name.
@@ -44,8 +44,10 @@ impl SnapshotFile {
     }
 
     /// Copies input that can be read only once into a temporary file.
-    pub(super) async fn copy_of(mut input: Box<dyn BufRead + Send>) -> Result<Self, Failure> {
-        let copy = in_thread(move || {
+    pub(super) async fn spool_to_temp_file(
+        mut input: Box<dyn BufRead + Send>,
+    ) -> Result<Self, Failure> {
+        let copy = run_on_new_thread(move || {
             let mut file = tempfile::tempfile()?;
             io::copy(&mut input, &mut file)?;
             Self::new(file)
@@ -65,19 +67,19 @@ impl SnapshotFile {
     fn reader(&self) -> Result<SnapshotReader<Box<dyn BufRead + Send>>, Failure> {
         (&*self.file).rewind()?;
         let input = BufReader::with_capacity(1 << 16, self.file.clone());
-        SnapshotReader::new(unzipped(Box::new(input))?).map_err(unreadable)
+        SnapshotReader::new(decompress_if_gzip(Box::new(input))?).map_err(unreadable_error)
     }
 
     /// Reads the whole snapshot, and fails if it is corrupt.
-    pub(super) async fn check(&self) -> Result<(), Failure> {
+    pub(super) async fn check_integrity(&self) -> Result<(), Failure> {
         let tally = Arc::new(BulkTally::default());
         let watched = self.clone();
         let file = self.clone();
         let progress =
             ProgressTask::start(tally.clone(), "keys checked", move || watched.progress());
-        let checked = in_thread(move || {
+        let checked = run_on_new_thread(move || {
             let mut reader = file.reader()?;
-            while reader.next_entry().map_err(unreadable)?.is_some() {
+            while reader.next_entry().map_err(unreadable_error)?.is_some() {
                 tally.add_done(1);
             }
             Ok::<_, Failure>(reader)
@@ -90,13 +92,13 @@ impl SnapshotFile {
             ..failure
         })?;
         if reader.is_cluster_shard() {
-            note(
+            print_note(
                 "the snapshot contains only one shard of a Redis Cluster; import the snapshots of \
                  the other primaries too",
             );
         }
-        if !reader.is_verified() {
-            note("the snapshot has no checksum, so corrupt values cannot be detected");
+        if !reader.is_checksum_verified() {
+            print_note("the snapshot has no checksum, so corrupt values cannot be detected");
         }
         Ok(())
     }
@@ -106,7 +108,7 @@ impl SnapshotFile {
         self,
         database: u16,
         bucket: &BucketInfo,
-        start: RestoreStart,
+        start: RestoreStartTime,
     ) -> (
         mpsc::Receiver<LineResult>,
         impl Future<Output = Result<SkippedEntries, Failure>> + use<>,
@@ -123,7 +125,7 @@ impl SnapshotFile {
             value_bytes_max,
             now_ms: start.now_ms(),
         };
-        let skipped = in_thread(move || {
+        let skipped = run_on_new_thread(move || {
             self.send_lines(target, &mut sender)
                 .unwrap_or_else(|failure| {
                     sender.send(Err(failure));
@@ -142,17 +144,17 @@ impl SnapshotFile {
         let mut skipped = SkippedEntries::default();
         let mut number = 0;
         while sender.is_open()
-            && let Some(entry) = reader.next_entry().map_err(unreadable)?
+            && let Some(entry) = reader.next_entry().map_err(unreadable_error)?
         {
             match entry {
                 SnapshotEntry::Functions(name) => skipped.add(Omission::Functions, &name),
                 SnapshotEntry::ModuleData(name) => skipped.add(Omission::ModuleData, &name),
                 SnapshotEntry::Key(key) => {
-                    let converted = target().convert(&mut reader, &key, |record| {
+                    let converted = target().convert_key(&mut reader, &key, |record| {
                         number += 1;
-                        sender.send(Ok(Ok(line(number, record))));
+                        sender.send(Ok(Ok(to_import_line(number, record))));
                     });
-                    if let Some(reason) = converted.map_err(unreadable)? {
+                    if let Some(reason) = converted.map_err(unreadable_error)? {
                         skipped.add(Omission::Key(reason), &key.name);
                     }
                 }
@@ -162,7 +164,7 @@ impl SnapshotFile {
     }
 }
 
-fn line(number: u64, record: SnapshotRecord) -> ImportLine {
+fn to_import_line(number: u64, record: SnapshotRecord) -> ImportLine {
     let record = BulkRecord {
         key: record.name,
         siblings: vec![BulkSibling {
@@ -171,15 +173,15 @@ fn line(number: u64, record: SnapshotRecord) -> ImportLine {
             ..BulkSibling::default()
         }],
     };
-    ImportLine::of_record(number, record)
+    ImportLine::from_record(number, record)
 }
 
-fn unreadable(error: SnapshotError) -> Failure {
+fn unreadable_error(error: SnapshotError) -> Failure {
     Failure::usage(format!("the Redis snapshot cannot be read: {error}"))
 }
 
 /// Runs blocking work on a new thread. Unlike `spawn_blocking`, this does not delay the program's exit.
-pub(super) fn in_thread<T: Send + 'static>(
+pub(super) fn run_on_new_thread<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> impl Future<Output = Result<T, Failure>> {
     let (sender, result) = oneshot::channel();

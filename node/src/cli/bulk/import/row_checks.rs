@@ -25,15 +25,15 @@ impl CheckedRows {
         }
     }
 
-    pub(super) fn row(&mut self) -> io::Result<Option<TableRow>> {
+    pub(super) fn next_checked_row(&mut self) -> io::Result<Option<TableRow>> {
         while self.lookahead.len() < ROW_FRAGMENTS_MAX
             && self
                 .lookahead
                 .back()
-                .is_none_or(|row| width(row).is_some_and(|width| width < self.columns))
-            && let Some(mut row) = self.text.row(self.separator)?
+                .is_none_or(|row| field_count(row).is_some_and(|width| width < self.columns))
+            && let Some(mut row) = self.text.next_row(self.separator)?
         {
-            if self.lookahead.is_empty() && self.columns > 1 && width(&row) == Some(1) {
+            if self.lookahead.is_empty() && self.columns > 1 && field_count(&row) == Some(1) {
                 let problem = "the line has no separator. If it is part of an adjacent row, that row is \
                     incomplete: quote the field with the line break. Otherwise, add the missing separators";
                 row.fields = Err(problem.to_owned());
@@ -52,7 +52,7 @@ impl CheckedRows {
 
     /// Rejects the last short rows if together they have exactly the columns of one row.
     fn reject_split_row(&mut self) {
-        let widths = self.lookahead.iter().rev().map_while(width);
+        let widths = self.lookahead.iter().rev().map_while(field_count);
         let mut joined = 1;
         let earlier = widths
             .take_while(|width| *width < self.columns)
@@ -75,19 +75,19 @@ impl CheckedRows {
     /// True if a row spans three or more lines that each look like a row. Ignores ", ", as found in prose.
     fn has_rows_in_quotes(&self, row: &TableRow) -> bool {
         self.columns > 1
-            && lines(row).count() > 2
-            && lines(row).all(|line| {
+            && non_blank_lines(row).count() > 2
+            && non_blank_lines(row).all(|line| {
                 let fields = line.split(|byte| *byte == self.separator);
                 fields.filter(|field| !field.starts_with(b" ")).count() == self.columns
             })
     }
 
     /// Returns a warning for a row that is valid but suspicious.
-    pub(super) fn warning_for(&self, row: &TableRow) -> Option<&'static str> {
+    pub(super) fn suspicious_row_warning(&self, row: &TableRow) -> Option<&'static str> {
         let fields = row.fields.as_ref().ok()?;
         let is_row =
             |line: &&[u8]| line.split(|byte| *byte == self.separator).count() >= self.columns;
-        if lines(row).filter(is_row).count() > 1 {
+        if non_blank_lines(row).filter(is_row).count() > 1 {
             Some("a quoted field contains lines that look like rows; check for stray quotes")
         } else if fields.len() < self.columns {
             Some(
@@ -102,12 +102,12 @@ impl CheckedRows {
 }
 
 /// Returns the number of fields, unless the row is malformed.
-fn width(row: &TableRow) -> Option<usize> {
+fn field_count(row: &TableRow) -> Option<usize> {
     row.fields.as_ref().ok().map(Vec::len)
 }
 
 /// Returns the lines of a row that are not blank.
-fn lines(row: &TableRow) -> impl Iterator<Item = &[u8]> {
+fn non_blank_lines(row: &TableRow) -> impl Iterator<Item = &[u8]> {
     row.text
         .split(|byte| matches!(byte, b'\r' | b'\n'))
         .filter(|line| !line.trim_ascii().is_empty())

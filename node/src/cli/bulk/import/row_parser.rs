@@ -41,7 +41,7 @@ enum FieldState {
 
 impl TextInput {
     /// Returns the next line with its line break. A line that is too long is cut after `bytes_max + 1` bytes.
-    pub(super) fn line(&mut self) -> io::Result<Option<Vec<u8>>> {
+    pub(super) fn next_line(&mut self) -> io::Result<Option<Vec<u8>>> {
         let mut line = Vec::new();
         let mut limited = (&mut self.input).take(self.bytes_max as u64 + 1);
         if limited.read_until(self.newline, &mut line)? == 0 {
@@ -60,10 +60,10 @@ impl TextInput {
 
     /// Returns the next row that is not empty. Fields can be quoted only if `separator` is a comma. A
     /// malformed row ends the input if the start of the next row is uncertain.
-    pub(super) fn row(&mut self, separator: u8) -> io::Result<Option<TableRow>> {
+    pub(super) fn next_row(&mut self, separator: u8) -> io::Result<Option<TableRow>> {
         let mut text = Vec::new();
         while without_line_break(&text).is_empty() {
-            let Some(line) = self.line()? else {
+            let Some(line) = self.next_line()? else {
                 return Ok(None);
             };
             text = line;
@@ -81,14 +81,14 @@ impl TextInput {
                 } else if state != FieldState::Quoted {
                     break None;
                 }
-                let Some(line) = self.line()? else {
+                let Some(line) = self.next_line()? else {
                     break Some("a quote is never closed".to_owned());
                 };
                 end = text.len() + without_line_break(&line).len();
                 text.extend(line);
                 continue;
             }
-            match state.advance(text[at], separator, &mut field) {
+            match state.consume_byte(text[at], separator, &mut field) {
                 Ok(next) => state = next,
                 Err(problem) => break Some(format!("line {} has {problem}", self.line_number)),
             }
@@ -119,7 +119,12 @@ impl TextInput {
 
 impl FieldState {
     /// Returns the state after `byte`, and appends the byte to `field` if it is data.
-    fn advance(self, byte: u8, separator: u8, field: &mut Vec<u8>) -> Result<Self, &'static str> {
+    fn consume_byte(
+        self,
+        byte: u8,
+        separator: u8,
+        field: &mut Vec<u8>,
+    ) -> Result<Self, &'static str> {
         let is_quote = byte == b'"' && separator == b',';
         let next = match (self, is_quote) {
             (Self::Start, true) => return Ok(Self::Quoted),

@@ -6,7 +6,7 @@ use quorate_redis::rdb::SkipReason;
 use quorate_wire::{
     BucketInfo, Mode,
     frame::VALUE_BYTES_MAX,
-    name::{KEY_BYTES_MAX, SORT_BYTES_MAX},
+    record_name::{KEY_BYTES_MAX, SORT_BYTES_MAX},
 };
 use serde_json::{Value, json};
 
@@ -47,7 +47,7 @@ impl Omission {
                 "keys that a document bucket cannot store (it accepts only JSON objects, and \
                  hashes of UTF-8 text without per-field expiry)",
             ),
-            Self::Key(SkipReason::TooLarge) => return ("too_large", too_large(bucket)),
+            Self::Key(SkipReason::TooLarge) => return ("too_large", too_large_description(bucket)),
             Self::Key(SkipReason::KeyLength) => {
                 let text = format!("keys that are empty, or longer than {KEY_BYTES_MAX} bytes");
                 return ("key_length", text);
@@ -64,7 +64,7 @@ impl Omission {
     }
 }
 
-fn too_large(bucket: &BucketInfo) -> String {
+fn too_large_description(bucket: &BucketInfo) -> String {
     let max = bucket.value_bytes_max as usize;
     let mut text = format!("values of more than {max} bytes");
     if max < VALUE_BYTES_MAX {
@@ -111,7 +111,7 @@ impl SkippedEntries {
     }
 
     /// Whether any unexpired key of the selected database was skipped, in whole or in part.
-    pub(super) fn has_live_keys(&self) -> bool {
+    pub(super) fn skipped_any_live_key(&self) -> bool {
         self.0.keys().any(|omission| match omission {
             Omission::Key(reason) => {
                 !matches!(reason, SkipReason::Expired | SkipReason::OtherDatabase(_))

@@ -16,21 +16,21 @@ use quorate_client::{Client, Context, OpId, Put, raw};
 use quorate_wire::{BucketInfo, ErrorCode, GetReply, Mode, Name};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
-use super::{counter_value::extract_count, lines::ImportLine};
+use super::{counter_value::extract_count, line_reader::ImportLine};
 use crate::cli::{
     bulk::{
         batcher::Batchers,
+        progress_counters::BulkTally,
         record::{BulkRecord, CounterExpiry, RecordResult, RecordWriter, WritePurpose},
         retry::Backoff,
-        tally::BulkTally,
     },
     failure::Failure,
-    terminal::quoting::show_name,
+    terminal::quoting::show_key_and_sort,
 };
 
 /// The memory for lines that are postponed to the end of the import, in KiB. These are lines that an earlier
 /// import wrote and that were overwritten since.
-const POSTPONED_KIB: usize = 16 << 10;
+const POSTPONED_LINES_KIB: usize = 16 << 10;
 
 /// An input line that waits for its worker, with its share of the import's memory budget.
 pub(super) struct QueuedLine {
@@ -43,7 +43,7 @@ pub(super) struct QueuedLine {
 }
 
 /// The result of the first attempt to import a line, which writes only if the key has no value.
-enum FirstWrite {
+enum WriteIfAbsentResult {
     /// The write is acknowledged.
     Written,
     /// An earlier import has applied this line, and its key has changed since.
@@ -126,7 +126,7 @@ impl ImportWorker {
             retry_for,
             tally,
             batchers,
-            postponed_memory: Semaphore::new(POSTPONED_KIB),
+            postponed_memory: Semaphore::new(POSTPONED_LINES_KIB),
         }
     }
 
@@ -146,20 +146,22 @@ impl ImportWorker {
             if let Some((superseded, _)) = postponed.remove(&line.key) {
                 self.record_result(&superseded, Ok(()))?;
             }
-            let written = self.write(&line, repeats_key, retry_id).await;
-            if matches!(written, Ok(FirstWrite::Superseded))
+            let written = self.write_line(&line, repeats_key, retry_id).await;
+            if matches!(written, Ok(WriteIfAbsentResult::Superseded))
                 && let Ok(permit) = self.postponed_memory.try_acquire_many(line.memory_kib())
             {
                 postponed.insert(line.key.clone(), (line, permit));
                 continue;
             }
-            let replaces = repeats_key && !matches!(written, Ok(FirstWrite::Expired));
+            let replaces = repeats_key && !matches!(written, Ok(WriteIfAbsentResult::Expired));
             let result = match written {
-                Ok(FirstWrite::Written) if self.mode == Mode::Counter => {
-                    self.check_count(&line).await
+                Ok(WriteIfAbsentResult::Written) if self.mode == Mode::Counter => {
+                    self.verify_counter_value(&line).await
                 }
-                Ok(FirstWrite::Written | FirstWrite::Expired) => Ok(()),
-                Ok(FirstWrite::Superseded | FirstWrite::KeyExists) => self.replace(&line).await,
+                Ok(WriteIfAbsentResult::Written | WriteIfAbsentResult::Expired) => Ok(()),
+                Ok(WriteIfAbsentResult::Superseded | WriteIfAbsentResult::KeyExists) => {
+                    self.replace_all_versions(&line).await
+                }
                 Err(failure) => Err(failure),
             };
             if replaces && result.is_ok() {
@@ -168,7 +170,7 @@ impl ImportWorker {
             self.record_result(&line, result)?;
         }
         while let Some((_, (line, _))) = postponed.pop_first() {
-            let result = self.replace(&line).await;
+            let result = self.replace_all_versions(&line).await;
             self.record_result(&line, result)?;
         }
         Ok(())
@@ -176,7 +178,7 @@ impl ImportWorker {
 
     /// True if any worker has postponed a line until the end of the import.
     pub(super) fn has_postponed_lines(&self) -> bool {
-        self.postponed_memory.available_permits() < POSTPONED_KIB
+        self.postponed_memory.available_permits() < POSTPONED_LINES_KIB
     }
 
     /// Returns a line's put for a write batch. It is the same as a worker's first attempt would be.
@@ -188,10 +190,13 @@ impl ImportWorker {
             })
         } else if self.mode == Mode::Document {
             let op = self.client.op_id();
-            Some((raw::with_fresh_op_id(self.put(line), op).sloppy(false), op))
+            Some((
+                raw::with_fresh_op_id(self.build_put(line), op).sloppy(false),
+                op,
+            ))
         } else {
             let op = derive_op_id(&self.op_id_seed, line, None);
-            Some((self.put(line).op_id(op).if_absent(), op))
+            Some((self.build_put(line).op_id(op).if_absent(), op))
         }
     }
 
@@ -204,7 +209,7 @@ impl ImportWorker {
                     return Err(failure);
                 }
                 if self.source == LineSource::Snapshot {
-                    failure.message = format!("key {}: {failure}", show_name(&line.key));
+                    failure.message = format!("key {}: {failure}", show_key_and_sort(&line.key));
                 }
                 self.tally.add_failure(line.number, &failure);
             }
@@ -212,17 +217,17 @@ impl ImportWorker {
         Ok(())
     }
 
-    async fn write(
+    async fn write_line(
         &self,
         line: &ImportLine,
         repeats_key: bool,
         retry_id: Option<OpId>,
-    ) -> Result<FirstWrite, Failure> {
+    ) -> Result<WriteIfAbsentResult, Failure> {
         if let (Some(writer), LineSource::Values) = (&self.writer, self.source) {
             return self
                 .set_counter(writer, line)
                 .await
-                .map(|_| FirstWrite::Written);
+                .map(|_| WriteIfAbsentResult::Written);
         }
         if let Some(writer) = &self.writer {
             let record = BulkRecord {
@@ -230,24 +235,24 @@ impl ImportWorker {
                 siblings: line.siblings.clone(),
             };
             if matches!(
-                writer.run(&record, retry_id, &self.tally).await?,
+                writer.write_record(&record, retry_id, &self.tally).await?,
                 RecordResult::Expired
             ) {
                 self.tally.add_expired();
-                return Ok(FirstWrite::Expired);
+                return Ok(WriteIfAbsentResult::Expired);
             }
-            return Ok(FirstWrite::Written);
+            return Ok(WriteIfAbsentResult::Written);
         }
         if self.mode == Mode::Document {
             return self
                 .put_document(line, retry_id)
                 .await
-                .map(|()| FirstWrite::Written);
+                .map(|()| WriteIfAbsentResult::Written);
         }
         if repeats_key {
-            return Ok(FirstWrite::KeyExists);
+            return Ok(WriteIfAbsentResult::KeyExists);
         }
-        self.write_first(line).await
+        self.write_if_absent(line).await
     }
 
     async fn set_counter(
@@ -273,7 +278,7 @@ impl ImportWorker {
 
     /// Fails if a counter differs from its line's count. Setting a counter takes a delete and an
     /// increment, so the counts of concurrent imports on different machines add up.
-    async fn check_count(&self, line: &ImportLine) -> Result<(), Failure> {
+    async fn verify_counter_value(&self, line: &ImportLine) -> Result<(), Failure> {
         let parse = |text: &[u8]| str::from_utf8(text).ok()?.trim().parse::<i128>().ok();
         let expected = match &line.siblings[..] {
             // The value may have expired since it was written.
@@ -301,7 +306,7 @@ impl ImportWorker {
         Ok(())
     }
 
-    fn put(&self, line: &ImportLine) -> Put {
+    fn build_put(&self, line: &ImportLine) -> Put {
         self.client
             .put(self.bucket.as_str(), &line.key.key, line.value.clone())
             .sort(&line.key.sort)
@@ -312,22 +317,22 @@ impl ImportWorker {
         let op = retry_id.unwrap_or_else(|| self.client.op_id());
         let mut backoff = Backoff::new(&self.tally, self.retry_for);
         let mut put = match retry_id {
-            Some(_) => self.put(line).again(op),
-            None => raw::with_fresh_op_id(self.put(line), op),
+            Some(_) => self.build_put(line).again(op),
+            None => raw::with_fresh_op_id(self.build_put(line), op),
         };
         while let Err(failure) = self.batchers.puts.send(put.sloppy(false)).await {
             backoff.on_error(failure).await?;
-            put = self.put(line).again(op);
+            put = self.build_put(line).again(op);
         }
         Ok(())
     }
 
     /// Writes a line whose key probably has no value yet.
-    async fn write_first(&self, line: &ImportLine) -> Result<FirstWrite, Failure> {
+    async fn write_if_absent(&self, line: &ImportLine) -> Result<WriteIfAbsentResult, Failure> {
         let op = derive_op_id(&self.op_id_seed, line, None);
         let mut backoff = Backoff::new(&self.tally, self.retry_for);
         loop {
-            let put = self.put(line);
+            let put = self.build_put(line);
             match self.batchers.puts.send(put.op_id(op).if_absent()).await {
                 Ok(written) => {
                     // A client may have added a sibling or an expiry time since an earlier import. A
@@ -337,9 +342,9 @@ impl ImportWorker {
                         if only.op_id == op.as_bytes()[..]
                             && (self.has_ttl || only.expires_at_ms.is_none()));
                     return Ok(if ours {
-                        FirstWrite::Written
+                        WriteIfAbsentResult::Written
                     } else {
-                        FirstWrite::Superseded
+                        WriteIfAbsentResult::Superseded
                     });
                 }
                 Err(failure) => {
@@ -347,7 +352,7 @@ impl ImportWorker {
                         failure.code,
                         ErrorCode::Conflict | ErrorCode::TooManySiblings
                     ) {
-                        return Ok(FirstWrite::KeyExists);
+                        return Ok(WriteIfAbsentResult::KeyExists);
                     }
                     backoff.on_error(failure).await?;
                 }
@@ -356,7 +361,7 @@ impl ImportWorker {
     }
 
     /// Replaces all current versions of the key with a line.
-    async fn replace(&self, line: &ImportLine) -> Result<(), Failure> {
+    async fn replace_all_versions(&self, line: &ImportLine) -> Result<(), Failure> {
         let mut backoff = Backoff::new(&self.tally, self.retry_for);
         let mut context = self.read_context(line, &mut backoff).await?;
         loop {
@@ -368,7 +373,7 @@ impl ImportWorker {
                 &self.op_id_seed
             };
             let op = derive_op_id(seed, line, context.as_ref());
-            let put = self.put(line);
+            let put = self.build_put(line);
             match self
                 .batchers
                 .puts

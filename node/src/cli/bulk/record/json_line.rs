@@ -44,7 +44,7 @@ pub(crate) struct BulkSibling {
 
 impl BulkSibling {
     /// The number of bytes of the value and its conflicts.
-    pub(crate) fn bytes(&self) -> usize {
+    pub(crate) fn size_bytes(&self) -> usize {
         let conflicts = self
             .conflicts
             .iter()
@@ -217,8 +217,8 @@ impl BulkRecord {
     }
 
     /// The number of bytes of key and values.
-    pub(crate) fn bytes(&self) -> u64 {
-        let values = self.siblings.iter().map(BulkSibling::bytes);
+    pub(crate) fn size_bytes(&self) -> u64 {
+        let values = self.siblings.iter().map(BulkSibling::size_bytes);
         (self.key.bytes() + values.sum::<usize>()) as u64
     }
 
@@ -227,7 +227,7 @@ impl BulkRecord {
         let values = self
             .siblings
             .iter()
-            .map(|value| size_of::<BulkSibling>() + value.bytes());
+            .map(|value| size_of::<BulkSibling>() + value.size_bytes());
         size_of::<Self>() + self.key.bytes() + values.sum::<usize>()
     }
 }

@@ -51,23 +51,25 @@ impl RangeListing {
         }
     }
 
-    /// Returns the next page, or `None` at the end. Keeps `at_once` requests in flight; new ones have the
+    /// Returns the next page, or `None` at the end. Keeps `concurrency` requests in flight; new ones have the
     /// options of `keys`, and ask for `limit` keys.
     pub(super) async fn next(
         &mut self,
         keys: &Keys,
         limit: u32,
-        at_once: usize,
+        concurrency: usize,
         mut backoff: Backoff<'_>,
     ) -> Result<Option<KeysReply>, Failure> {
         loop {
             if let Some(range) = self.unfinished.take() {
-                self.requests.push_front(request(keys, limit, range));
+                self.requests
+                    .push_front(spawn_range_request(keys, limit, range));
             }
-            while self.requests.len() < at_once
-                && let Some(range) = self.plan_range()
+            while self.requests.len() < concurrency
+                && let Some(range) = self.next_token_range()
             {
-                self.requests.push_back(request(keys, limit, range));
+                self.requests
+                    .push_back(spawn_range_request(keys, limit, range));
             }
             // Let the spawned requests start now, or the nodes would idle while ready pages are processed.
             yield_now().await;
@@ -85,7 +87,7 @@ impl RangeListing {
         }
     }
 
-    fn plan_range(&mut self) -> Option<TokenRange> {
+    fn next_token_range(&mut self) -> Option<TokenRange> {
         let cursor = self.next_range_start.take()?;
         let last_token = cursor_token(&cursor).saturating_add(self.range_width);
         self.next_range_start = self.cursor_after(last_token);
@@ -130,7 +132,7 @@ impl RangeListing {
     }
 }
 
-fn request(keys: &Keys, limit: u32, range: TokenRange) -> JoinHandle<RangeResponse> {
+fn spawn_range_request(keys: &Keys, limit: u32, range: TokenRange) -> JoinHandle<RangeResponse> {
     let keys = raw::with_last_token(keys.clone(), range.last_token)
         .after(&Cursor::from_bytes(range.cursor.clone()))
         .limit(limit.into());

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{json_line::BulkRecord, parallel_listing::RangeListing};
 use crate::cli::{
-    bulk::{retry::Backoff, tally::BulkTally},
+    bulk::{progress_counters::BulkTally, retry::Backoff},
     failure::Failure,
 };
 
@@ -29,14 +29,14 @@ const PAGE_KEYS_MAX: u64 = 500;
 /// The number of token ranges that are listed concurrently, unless the scan is throttled.
 const CONCURRENT_RANGES: usize = 8;
 /// An incremental backup requests values with its listing if more than one in this many keys has changed.
-const KEYS_PER_CHANGE: usize = 8;
+const LIST_VALUES_CHANGE_RATIO: usize = 8;
 /// The target size of a page in bytes. The number of keys is estimated from the previous page.
 const PAGE_BYTES: u64 = 16 << 20;
 /// 100 %, in thousandths. At this share of the nodes' time, reading a bucket is not throttled at all.
-const TIME_SHARE_FULL: u32 = 1_000;
+const DUTY_CYCLE_FULL: u32 = 1_000;
 /// The smallest fraction of the time that a throttled backup still reads, in thousandths. It is
 /// higher than the minimum for the nodes' own background work, because a person waits for a backup.
-const TIME_SHARE_MIN: u32 = 200;
+const DUTY_CYCLE_MIN: u32 = 200;
 const THROTTLE_PAUSE_MAX: Duration = Duration::from_secs(2);
 
 /// All keys of a bucket with their values, in the order of their tokens.
@@ -48,16 +48,16 @@ pub(crate) struct BucketScan<'a> {
     is_throttled: bool,
     /// The number of keys in the next page. The first page is small, to learn how long values are.
     page_size: u32,
-    base_lookup: Box<BaseLookup<'a>>,
+    base_lookup: Box<BaseBackupLookup<'a>>,
     /// The keys to scan, if the caller supplies them instead of a listing.
-    known_keys: Option<Box<KnownKeys<'a>>>,
+    known_keys: Option<Box<PrelistedKeys<'a>>>,
 }
 
 /// The items of a listing, each with the cursor that follows it.
-type KnownKeys<'a> = dyn Iterator<Item = (KeyItem, Bytes)> + Send + 'a;
+type PrelistedKeys<'a> = dyn Iterator<Item = (KeyItem, Bytes)> + Send + 'a;
 
 /// Looks up the digest and size of a key's values in an earlier backup. Call it with keys in order.
-type BaseLookup<'a> = dyn FnMut(&Name) -> Option<ValueSummary> + Send + 'a;
+type BaseBackupLookup<'a> = dyn FnMut(&Name) -> Option<ValueSummary> + Send + 'a;
 
 /// A summary of a key's values, from which an incremental backup sees whether the key has changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -127,27 +127,27 @@ impl<'a> BucketScan<'a> {
     }
 
     /// Makes the reader slow down while the nodes are busy with other clients.
-    pub(crate) const fn paced(mut self) -> Self {
+    pub(crate) const fn with_throttling(mut self) -> Self {
         self.reader.is_paced = true;
         self
     }
 
     /// Makes the reader skip the keys whose digest is the same as in `base_lookup`.
-    pub(crate) fn skip_unchanged(mut self, base_lookup: Box<BaseLookup<'a>>) -> Self {
+    pub(crate) fn skip_unchanged(mut self, base_lookup: Box<BaseBackupLookup<'a>>) -> Self {
         self.base_lookup = base_lookup;
         self.lists_values = false;
         self
     }
 
     /// Scans the given keys instead of listing the bucket.
-    pub(crate) fn with_known_keys(mut self, known: Box<KnownKeys<'a>>) -> Self {
+    pub(crate) fn with_known_keys(mut self, known: Box<PrelistedKeys<'a>>) -> Self {
         self.listing = None;
         self.known_keys = Some(known);
         self
     }
 
     /// Returns the next page of the known keys. The last one is empty.
-    fn next_known(&mut self) -> Option<KeysReply> {
+    fn next_page_of_given_keys(&mut self) -> Option<KeysReply> {
         let (items, mut cursors): (Vec<_>, Vec<_>) = self
             .known_keys
             .as_mut()?
@@ -163,7 +163,7 @@ impl<'a> BucketScan<'a> {
 
     async fn next_keys(&mut self) -> Result<Option<KeysReply>, Failure> {
         let Some(listing) = &mut self.listing else {
-            return Ok(self.next_known());
+            return Ok(self.next_page_of_given_keys());
         };
         let reader = self.reader;
         let mut keys = reader.client.bucket(reader.bucket).keys();
@@ -176,13 +176,13 @@ impl<'a> BucketScan<'a> {
         if self.lists_values {
             keys = raw::with_values(keys);
         }
-        let at_once = if self.is_throttled {
+        let concurrency = if self.is_throttled {
             1
         } else {
             CONCURRENT_RANGES
         };
         listing
-            .next(&keys, self.page_size, at_once, reader.backoff())
+            .next(&keys, self.page_size, concurrency, reader.backoff())
             .await
     }
 
@@ -196,23 +196,24 @@ impl<'a> BucketScan<'a> {
             (self.base_lookup)(&item.name()).filter(|summary| Some(summary.digest) == item.digest)
         });
         let unchanged = unchanged.collect();
-        let read = self.reader.read(page, unchanged).await?;
-        self.is_throttled = read.time_share < TIME_SHARE_FULL;
+        let read = self.reader.read_page_values(page, unchanged).await?;
+        self.is_throttled = read.time_share < DUTY_CYCLE_FULL;
         let bytes: u64 = read
             .summaries
             .iter()
             .map(|(_, summary)| summary.bytes)
             .sum();
         if let Some(each) = bytes.checked_div(read.summaries.len() as u64) {
-            self.lists_values = read.records.len() * KEYS_PER_CHANGE > read.summaries.len();
+            self.lists_values =
+                read.records.len() * LIST_VALUES_CHANGE_RATIO > read.summaries.len();
             let limit = (PAGE_BYTES / each.max(1)).min(PAGE_KEYS_MAX);
             // Other clients' requests may queue behind a whole page, so pages shrink when nodes are
             // busy.
             self.page_size =
-                (u32::try_from(limit).unwrap_or(1) * read.time_share / TIME_SHARE_FULL).max(1);
+                (u32::try_from(limit).unwrap_or(1) * read.time_share / DUTY_CYCLE_FULL).max(1);
         }
         if self.is_throttled {
-            let pause = began.elapsed() * (TIME_SHARE_FULL - read.time_share) / read.time_share;
+            let pause = began.elapsed() * (DUTY_CYCLE_FULL - read.time_share) / read.time_share;
             tokio::time::sleep(pause.min(THROTTLE_PAUSE_MAX)).await;
         }
         Ok(Some(read))
@@ -224,7 +225,7 @@ impl<'a> ValueReader<'a> {
         Backoff::new(self.tally, Some(self.retry_for))
     }
 
-    fn get(self, Name { key, sort }: Name) -> Get {
+    fn build_get(self, Name { key, sort }: Name) -> Get {
         let mut get = self.client.get(self.bucket, key).sort(sort);
         if let Some(r) = self.r {
             get = get.r(r);
@@ -247,7 +248,7 @@ impl<'a> ValueReader<'a> {
         while !pending.is_empty() {
             let mut failed = Vec::new();
             for batch in pending.chunks(CONCURRENT_READS) {
-                let gets = batch.iter().map(|at| self.get(items[*at].name()));
+                let gets = batch.iter().map(|at| self.build_get(items[*at].name()));
                 // A very large key can need more than the usual timeout.
                 let gets = gets
                     .map(|get| {
@@ -282,7 +283,7 @@ impl<'a> ValueReader<'a> {
         Ok(results)
     }
 
-    async fn read(
+    async fn read_page_values(
         self,
         page: KeysReply,
         unchanged: Vec<Option<ValueSummary>>,
@@ -298,8 +299,8 @@ impl<'a> ValueReader<'a> {
         let mut read = ValuePage {
             time_share: shares
                 .chain(page.background_share)
-                .fold(TIME_SHARE_FULL, u32::min)
-                .max(TIME_SHARE_MIN),
+                .fold(DUTY_CYCLE_FULL, u32::min)
+                .max(DUTY_CYCLE_MIN),
             cursor: page.cursor,
             ..ValuePage::default()
         };
@@ -325,7 +326,7 @@ impl<'a> ValueReader<'a> {
                     let summary = ValueSummary {
                         digest,
                         siblings: record.siblings.len() as u64,
-                        bytes: record.bytes(),
+                        bytes: record.size_bytes(),
                     };
                     read.summaries.push((key, summary));
                     read.records.push(record);
@@ -357,7 +358,10 @@ pub(crate) fn bucket_id(bucket: &BucketInfo) -> Result<BucketId, Failure> {
 }
 
 /// Fails with `unknown_bucket` if the bucket was dropped, even if a new bucket has its name now.
-pub(crate) async fn check_same_bucket(client: &Client, bucket: &BucketInfo) -> Result<(), Failure> {
+pub(crate) async fn check_bucket_not_dropped(
+    client: &Client,
+    bucket: &BucketInfo,
+) -> Result<(), Failure> {
     let now = client.admin().bucket(&bucket.name).await?;
     // A swap followed by a rollback keeps the bucket id, but changes `feed_starts`.
     let is_rolled_back =

@@ -6,7 +6,7 @@ use std::{
 };
 
 use quorate_client::{Client, Context, OpId, Put, raw};
-use quorate_core::model::versions::mode::restore::SKEW_MAX_MS;
+use quorate_core::model::versions::mode::backup_restore::CLOCK_SKEW_MAX_MS;
 use quorate_wire::{
     BucketInfo, ErrorBody, ErrorCode, GetReply, Mode, Name, Restore, RestoredSibling,
     frame::VALUE_BYTES_MAX,
@@ -14,7 +14,7 @@ use quorate_wire::{
 
 use super::json_line::{BulkRecord, BulkSibling};
 use crate::cli::{
-    bulk::{batcher::Batchers, retry::Backoff, tally::BulkTally},
+    bulk::{batcher::Batchers, progress_counters::BulkTally, retry::Backoff},
     failure::Failure,
 };
 
@@ -53,18 +53,18 @@ pub(crate) enum RecordResult {
 
 /// When a restore or an import began, by the cluster's clock, because the clock of this machine may be wrong.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct RestoreStart {
+pub(crate) struct RestoreStartTime {
     /// The cluster's time at the start of the restore, in Unix milliseconds.
     cluster_ms: u64,
     instant: Instant,
 }
 
-impl RestoreStart {
+impl RestoreStartTime {
     /// Finds the cluster time at the given instant. Retries for `retry_for`, because nodes that have just
     /// started have not synchronized their clocks yet.
-    pub(crate) async fn fetch(
+    pub(crate) async fn fetch_start_time(
         client: &Client,
-        at: Instant,
+        instant: Instant,
         retry_for: Option<Duration>,
     ) -> Result<Self, Failure> {
         let tally = BulkTally::default();
@@ -73,10 +73,10 @@ impl RestoreStart {
             if let Err(error) = raw::ring(client).await {
                 backoff.on_error(error.into()).await?;
             } else if let now_ms @ 1.. = raw::cluster_time_ms(client) {
-                let ms = now_ms.saturating_sub(elapsed_ms(at));
+                let ms = now_ms.saturating_sub(elapsed_ms(instant));
                 return Ok(Self {
                     cluster_ms: ms,
-                    instant: at,
+                    instant,
                 });
             } else {
                 let message = "the nodes have not synchronized with cluster time yet; nothing was \
@@ -104,9 +104,11 @@ async fn cluster_time_ms(client: &Client, retry_for: Option<Duration>) -> Result
         return Ok(known_ms);
     }
     let retry_for = retry_for.or(Some(Duration::MAX));
-    Ok(RestoreStart::fetch(client, Instant::now(), retry_for)
-        .await?
-        .now_ms())
+    Ok(
+        RestoreStartTime::fetch_start_time(client, Instant::now(), retry_for)
+            .await?
+            .now_ms(),
+    )
 }
 
 fn elapsed_ms(since: Instant) -> u64 {
@@ -121,7 +123,7 @@ pub(crate) struct RecordWriter {
     pub(crate) bucket: BucketInfo,
     pub(crate) purpose: WritePurpose,
     /// When the restore began. Values that clients write after this time are never replaced.
-    pub(crate) began: Option<RestoreStart>,
+    pub(crate) began: Option<RestoreStartTime>,
     /// If set, nothing is written, and the result says what would be done.
     pub(crate) dry_run: bool,
     /// How long the requests for one key are retried. `None` means indefinitely.
@@ -176,14 +178,16 @@ impl RecordWriter {
         }
         let mut record = record.clone();
         record.siblings.sort_unstable();
-        let put = self.put_of(&record, record.siblings.first()?, None).ok()?;
+        let put = self
+            .build_record_put(&record, record.siblings.first()?, None)
+            .ok()?;
         let id = self.client.op_id();
         Some((raw::with_fresh_op_id(put, id), id))
     }
 
     /// Writes a record to the bucket. A restore reads the key again if a client writes it meanwhile.
     /// `retry_id` is the operation id of an earlier attempt in a write batch, if its outcome is unknown.
-    pub(crate) async fn run(
+    pub(crate) async fn write_record(
         &self,
         record: &BulkRecord,
         mut retry_id: Option<OpId>,
@@ -216,7 +220,10 @@ impl RecordWriter {
             || retry_id.is_none() && self.reads_first.load(Ordering::Relaxed);
         loop {
             let (outcome, seen) = if reads {
-                self.compare(&record, self.read(&record, &mut backoff).await?)
+                self.compare_with_stored(
+                    &record,
+                    self.read_stored_record(&record, &mut backoff).await?,
+                )
             } else {
                 (RecordResult::Added, None)
             };
@@ -229,7 +236,7 @@ impl RecordWriter {
                 return Ok(outcome);
             }
             let Err(failure) = self
-                .write(&record, seen, retry_id.take(), &mut backoff)
+                .replace_values(&record, seen, retry_id.take(), &mut backoff)
                 .await
             else {
                 return Ok(outcome);
@@ -259,7 +266,11 @@ impl RecordWriter {
     }
 
     /// Decides what to do with a key that was read, and returns the context for its write.
-    fn compare(&self, record: &BulkRecord, got: GetReply) -> (RecordResult, Option<Context>) {
+    fn compare_with_stored(
+        &self,
+        record: &BulkRecord,
+        got: GetReply,
+    ) -> (RecordResult, Option<Context>) {
         let keeps = self.purpose == WritePurpose::Merge || self.was_written_since_start(&got);
         let current = BulkRecord::new(record.key.clone(), got.siblings);
         // A strong key has a context even if it is absent.
@@ -286,7 +297,7 @@ impl RecordWriter {
             let now_ms = raw::cluster_time_ms(&self.client).max(began.now_ms());
             // Ignore timestamps that lie far in the future. They come from a wrong clock, and would
             // otherwise keep every restore from replacing the value.
-            let meanwhile = began.cluster_ms..=now_ms + SKEW_MAX_MS;
+            let meanwhile = began.cluster_ms..=now_ms + CLOCK_SKEW_MAX_MS;
             got.siblings
                 .iter()
                 .any(|live| meanwhile.contains(&live.written_at_ms))
@@ -297,7 +308,7 @@ impl RecordWriter {
         self.bucket.mode == Mode::Strong
     }
 
-    async fn read(
+    async fn read_stored_record(
         &self,
         record: &BulkRecord,
         backoff: &mut Backoff<'_>,
@@ -324,7 +335,7 @@ impl RecordWriter {
         }
     }
 
-    fn put_of(
+    fn build_record_put(
         &self,
         record: &BulkRecord,
         first: &BulkSibling,
@@ -334,9 +345,9 @@ impl RecordWriter {
         let put = if self.uses_restore_request(record) {
             restore_request(client, bucket, record, self.began)?.context(seen)
         } else if seen.is_some() {
-            raw::blind(put(client, bucket, &record.key, first)).context(seen)
+            raw::blind(build_sibling_put(client, bucket, &record.key, first)).context(seen)
         } else {
-            put(client, bucket, &record.key, first).if_absent()
+            build_sibling_put(client, bucket, &record.key, first).if_absent()
         };
         // Use a strict quorum, because a fallback node cannot see the key's existing values.
         Ok(if self.is_strong() {
@@ -347,7 +358,7 @@ impl RecordWriter {
     }
 
     /// Replaces the values that were `seen` with those of the record. Without a context, the key must be new.
-    async fn write(
+    async fn replace_values(
         &self,
         record: &BulkRecord,
         seen: Option<Context>,
@@ -368,7 +379,7 @@ impl RecordWriter {
             );
         };
         let restores = self.uses_restore_request(record);
-        let put = self.put_of(record, first, seen.as_ref())?;
+        let put = self.build_record_put(record, first, seen.as_ref())?;
         let id = retry_id.unwrap_or_else(|| client.op_id());
         let begin = if retry_id.is_some() {
             Put::again
@@ -388,10 +399,15 @@ impl RecordWriter {
 }
 
 fn is_large(record: &BulkRecord) -> bool {
-    record.bytes() > VALUE_BYTES_MAX as u64
+    record.size_bytes() > VALUE_BYTES_MAX as u64
 }
 
-fn put(client: &Client, bucket: &BucketInfo, name: &Name, sibling: &BulkSibling) -> Put {
+fn build_sibling_put(
+    client: &Client,
+    bucket: &BucketInfo,
+    name: &Name,
+    sibling: &BulkSibling,
+) -> Put {
     let put = client
         .put(bucket.name.as_str(), &name.key, sibling.value.clone())
         .content_type(sibling.content_type.clone())
@@ -407,7 +423,7 @@ pub(crate) fn restore_request(
     client: &Client,
     bucket: &BucketInfo,
     record: &BulkRecord,
-    began: Option<RestoreStart>,
+    began: Option<RestoreStartTime>,
 ) -> Result<Put, Failure> {
     let [first, others @ ..] = &record.siblings[..] else {
         return Err(Failure::usage("a key without values cannot be restored"));
@@ -423,7 +439,10 @@ pub(crate) fn restore_request(
         conflicts: first.conflicts.clone(),
     };
     let client = raw::with_bucket_guard(client, bucket);
-    let request = raw::restore(put(&client, bucket, &record.key, first), restore);
+    let request = raw::restore(
+        build_sibling_put(&client, bucket, &record.key, first),
+        restore,
+    );
     Ok(if is_large(record) {
         request.timeout(LARGE_KEY_TIMEOUT)
     } else {

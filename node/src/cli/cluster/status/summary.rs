@@ -3,12 +3,12 @@
 
 use std::collections::BTreeMap;
 
-use quorate_server::view::text::format_size;
+use quorate_server::view::text_formats::format_size;
 use quorate_wire::{NodeState, NodeStatus};
 
 use crate::cli::terminal::table::{
     Column::{Left, LeftIfUsed, Right},
-    abridged, table,
+    abridged_name_list, table,
 };
 
 /// The maximum number of node rows. A larger cluster is summarised.
@@ -102,7 +102,10 @@ pub(super) fn merge_similar_lines(lines: Vec<(&str, String)>) -> Vec<String> {
     }
     let lines = kinds.into_iter().map(|(_, line, nodes)| match &nodes[1..] {
         [] => line,
-        others => format!("{line}\n  also affects {}", abridged(others, NAMES_MAX)),
+        others => format!(
+            "{line}\n  also affects {}",
+            abridged_name_list(others, NAMES_MAX)
+        ),
     });
     lines.collect()
 }

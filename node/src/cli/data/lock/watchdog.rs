@@ -28,7 +28,7 @@ use nix::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::processes::{KILL_PERIOD, Process, descendants, kill_descendants};
+use super::descendant_processes::{KILL_PERIOD, Process, descendants, kill_descendants};
 use crate::cli::terminal::signals::exit_code;
 
 /// The `argv[0]` that makes this binary run as the watchdog. `pkill quorate` does not match it.
@@ -60,7 +60,7 @@ struct WatchdogConfig {
 struct Deadline(Duration);
 
 impl Deadline {
-    fn at(instant: Instant) -> Self {
+    fn from_instant(instant: Instant) -> Self {
         Self(Self::now() + instant.saturating_duration_since(Instant::now()))
     }
 
@@ -109,20 +109,21 @@ impl Watchdog {
         let events = io::pipe()?;
         let report = io::pipe()?;
         // On a terminal, keep the command in our process group, so that it can read from the terminal.
-        let on_terminal = Process::read(Pid::this()).filter(|this| this.foreground.is_some());
-        let setup = WatchdogConfig {
-            events: path_of(&events.0),
-            report: path_of(&report.1),
-            deadline: Deadline::at(job.held_until),
+        let on_terminal =
+            Process::read_proc_stat(Pid::this()).filter(|this| this.foreground.is_some());
+        let config = WatchdogConfig {
+            events: pipe_proc_path(&events.0),
+            report: pipe_proc_path(&report.1),
+            deadline: Deadline::from_instant(job.held_until),
             grace: job.grace,
             group: on_terminal.map_or(0, |this| this.group.as_raw()),
         };
-        let unrelated = descendants(&[]).iter().map(|process| process.id).collect();
+        let unrelated_pids = descendants(&[]).iter().map(|process| process.id).collect();
         prctl::set_child_subreaper(true)?;
         // `/proc/self/exe` works even if an upgrade has replaced the binary.
         let child = Command::new("/proc/self/exe")
             .arg0(PROCESS_NAME)
-            .arg(serde_json::to_string(&setup)?)
+            .arg(serde_json::to_string(&config)?)
             .args(job.command)
             .env("QUORATE_FENCING_TOKEN", job.token.to_string())
             .process_group(0)
@@ -131,7 +132,7 @@ impl Watchdog {
             child,
             events,
             report,
-            unrelated_pids: unrelated,
+            unrelated_pids,
         })
     }
 
@@ -140,26 +141,26 @@ impl Watchdog {
     }
 
     /// Lets the command run until this time.
-    pub(super) fn extend(&mut self, held_until: Instant) -> io::Result<()> {
-        self.send(&Event::Renewed(Deadline::at(held_until)))
+    pub(super) fn extend_deadline(&mut self, held_until: Instant) -> io::Result<()> {
+        self.send_event(&Event::Renewed(Deadline::from_instant(held_until)))
     }
 
     /// Forwards a signal to the command, unless the terminal has already delivered it: many programs skip
     /// their cleanup on a second Ctrl-C.
-    pub(super) fn forward(&mut self, signal: i32) -> io::Result<()> {
+    pub(super) fn forward_signal(&mut self, signal: i32) -> io::Result<()> {
         let is_keyboard = matches!(
             Signal::try_from(signal),
             Ok(Signal::SIGINT | Signal::SIGQUIT)
         );
-        let this = Process::read(Pid::this());
+        let this = Process::read_proc_stat(Pid::this());
         if is_keyboard && this.is_some_and(|this| this.foreground == Some(this.group)) {
             return Ok(());
         }
-        self.send(&Event::Signal(signal))
+        self.send_event(&Event::Signal(signal))
     }
 
     /// Stops the command if it still runs, and blocks until it has ended.
-    pub(super) fn finish(self) -> ExitReport {
+    pub(super) fn stop_and_wait(self) -> ExitReport {
         let report = self.report.0.try_clone();
         drop(self);
         let report = report
@@ -168,14 +169,14 @@ impl Watchdog {
         report.unwrap_or(ExitReport::Stopped)
     }
 
-    fn send(&mut self, event: &Event) -> io::Result<()> {
+    fn send_event(&mut self, event: &Event) -> io::Result<()> {
         writeln!(self.events.1, "{}", serde_json::to_string(event)?)
     }
 }
 
 impl Drop for Watchdog {
     fn drop(&mut self) {
-        if self.send(&Event::Stop).is_err()
+        if self.send_event(&Event::Stop).is_err()
             || !self.child.wait().is_ok_and(|status| status.success())
         {
             kill_descendants(&self.unrelated_pids);
@@ -183,7 +184,7 @@ impl Drop for Watchdog {
     }
 }
 
-fn path_of(pipe: &impl AsRawFd) -> String {
+fn pipe_proc_path(pipe: &impl AsRawFd) -> String {
     format!("/proc/{}/fd/{}", Pid::this(), pipe.as_raw_fd())
 }
 
@@ -191,15 +192,15 @@ fn path_of(pipe: &impl AsRawFd) -> String {
 pub(crate) fn run_if_watchdog() -> Option<u8> {
     let mut args = env::args_os();
     args.next().filter(|name| name == PROCESS_NAME)?;
-    let setup: WatchdogConfig = serde_json::from_str(args.next()?.to_str()?).ok()?;
+    let config: WatchdogConfig = serde_json::from_str(args.next()?.to_str()?).ok()?;
     let mut command = Command::new(args.next()?);
-    command.args(args).process_group(setup.group);
+    command.args(args).process_group(config.group);
     // Open the report pipe first: its path contains the holder's pid, which may be reused if the holder dies.
     let reported = fs::OpenOptions::new()
         .write(true)
-        .open(&setup.report)
+        .open(&config.report)
         .and_then(|pipe| {
-            let report = watch(&setup, &mut command).unwrap_or_else(|error| {
+            let report = supervise_command(&config, &mut command).unwrap_or_else(|error| {
                 kill_descendants(&[]);
                 ExitReport::NotStarted(error.to_string())
             });
@@ -208,17 +209,17 @@ pub(crate) fn run_if_watchdog() -> Option<u8> {
     Some(u8::from(reported.is_err()))
 }
 
-fn watch(setup: &WatchdogConfig, command: &mut Command) -> io::Result<ExitReport> {
-    let pipe = File::open(&setup.events)?;
+fn supervise_command(config: &WatchdogConfig, command: &mut Command) -> io::Result<ExitReport> {
+    let pipe = File::open(&config.events)?;
     prctl::set_child_subreaper(true)?;
-    let mut deadline = setup.deadline;
+    let mut deadline = config.deadline;
     if deadline.remaining().is_zero() {
         return Ok(ExitReport::Stopped);
     }
     let command = Pid::from_raw(command.spawn()?.id().cast_signed());
     // Block signals here, so that the threads inherit the mask but the command does not.
     SigSet::all().thread_block()?;
-    let events = listen(pipe, command)?;
+    let events = spawn_event_threads(pipe, command)?;
     loop {
         match events.recv_timeout(deadline.remaining()) {
             Ok(Event::Renewed(later)) => deadline = later,
@@ -230,7 +231,7 @@ fn watch(setup: &WatchdogConfig, command: &mut Command) -> io::Result<ExitReport
             Ok(Event::Stop) | Err(_) => break,
         }
     }
-    let mut kill_at = Deadline(deadline.0.min(Deadline::now()) + setup.grace);
+    let mut kill_at = Deadline(deadline.0.min(Deadline::now()) + config.grace);
     deliver_signal(command, Signal::SIGTERM);
     loop {
         match events.recv_timeout(kill_at.remaining()) {
@@ -247,7 +248,7 @@ fn watch(setup: &WatchdogConfig, command: &mut Command) -> io::Result<ExitReport
 }
 
 /// Starts the threads that wait for the holder's messages, and for the end of all descendants.
-fn listen(pipe: File, command: Pid) -> io::Result<Receiver<Event>> {
+fn spawn_event_threads(pipe: File, command: Pid) -> io::Result<Receiver<Event>> {
     let (sender, events) = sync_channel(1);
     let ended = sender.clone();
     thread::Builder::new().spawn(move || ended.send(Event::Ended(reap_all(command))))?;

@@ -7,7 +7,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
 use quorate_client::{Client, Context, OpId, raw};
-use quorate_core::model::json::conflict_layers;
+use quorate_core::model::json::conflicts_to_documents;
 use quorate_wire::{BucketInfo, ErrorBody, ErrorCode, Mode, Name, QuarantineRow, Version};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
@@ -122,7 +122,7 @@ async fn put_document(
     row: &QuarantineRow,
     version: &Version,
 ) -> Result<(), ErrorBody> {
-    let layers = conflict_layers(&version.conflicts)?;
+    let layers = conflicts_to_documents(&version.conflicts)?;
     let documents: Vec<_> = version.value.iter().cloned().chain(layers).collect();
     let present = raw::get(client.get(bucket, &row.key).sort(&row.sort))
         .await

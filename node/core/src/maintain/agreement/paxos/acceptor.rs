@@ -5,16 +5,16 @@
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
 use crate::{
-    message::paxos::{Ballot, Vote},
-    storage::metadata::MetadataFormat,
+    message::config_paxos::{Ballot, Vote},
+    storage::metadata_framing::MetadataFormat,
 };
 
-const FORMAT: MetadataFormat = MetadataFormat {
+const STATE_FORMAT: MetadataFormat = MetadataFormat {
     magic: *b"QACC",
     version: 1,
 };
 const BALLOT_BYTES: usize = 8 + 16 + 8;
-const FIXED_BYTES: usize = 8 + BALLOT_BYTES + BALLOT_BYTES + 1;
+const STATE_HEADER_BYTES: usize = 8 + BALLOT_BYTES + BALLOT_BYTES + 1;
 
 /// Error: the acceptor's stored Paxos state is corrupt, so this voter must not vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -75,11 +75,11 @@ impl Acceptor {
 
     /// Encodes the state for the disk.
     pub(crate) fn to_bytes(&self) -> Bytes {
-        FORMAT.encode(|out| {
+        STATE_FORMAT.encode(|out| {
             out.put_u64_le(self.epoch);
-            put_ballot(out, self.promised);
+            encode_ballot(out, self.promised);
             let ballot = self.accepted.as_ref().map(|(ballot, _)| *ballot);
-            put_ballot(out, ballot.unwrap_or_default());
+            encode_ballot(out, ballot.unwrap_or_default());
             out.put_u8(u8::from(ballot.is_some()));
             if let Some((_, value)) = &self.accepted {
                 out.put_slice(value);
@@ -89,14 +89,14 @@ impl Acceptor {
 
     /// Decodes an acceptor's state that [`to_bytes`](Self::to_bytes) has encoded.
     pub(crate) fn from_bytes(bytes: &Bytes) -> Result<Self, CorruptAcceptor> {
-        let body = FORMAT.decode(bytes).map_err(|_| CorruptAcceptor)?;
-        if body.len() < FIXED_BYTES {
+        let body = STATE_FORMAT.decode(bytes).map_err(|_| CorruptAcceptor)?;
+        if body.len() < STATE_HEADER_BYTES {
             return Err(CorruptAcceptor);
         }
         let mut rest = bytes.slice_ref(body);
         let epoch = rest.get_u64_le();
-        let promised = get_ballot(&mut rest);
-        let ballot = get_ballot(&mut rest);
+        let promised = decode_ballot(&mut rest);
+        let ballot = decode_ballot(&mut rest);
         let has_accepted = rest.get_u8() != 0;
         Ok(Self {
             epoch,
@@ -106,13 +106,13 @@ impl Acceptor {
     }
 }
 
-fn put_ballot(out: &mut BytesMut, ballot: Ballot) {
+fn encode_ballot(out: &mut BytesMut, ballot: Ballot) {
     out.put_u64_le(ballot.round);
     out.put_u128_le(ballot.uuid);
     out.put_u64_le(ballot.boot);
 }
 
-fn get_ballot(rest: &mut Bytes) -> Ballot {
+fn decode_ballot(rest: &mut Bytes) -> Ballot {
     Ballot {
         round: rest.get_u64_le(),
         uuid: rest.get_u128_le(),

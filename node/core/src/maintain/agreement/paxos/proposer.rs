@@ -10,7 +10,7 @@ use bytes::Bytes;
 use litemap::LiteMap;
 use quorate_ring::NodeId;
 
-use crate::message::paxos::{Ballot, Vote};
+use crate::message::config_paxos::{Ballot, Vote};
 
 /// The proposer's next step.
 #[derive(Clone, Debug, PartialEq, Eq)]

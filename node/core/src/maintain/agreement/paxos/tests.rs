@@ -13,7 +13,7 @@ use rand::{RngExt as _, SeedableRng as _};
 use rand_pcg::Pcg64Mcg;
 
 use super::{Acceptor, Proposer, ProposerStep};
-use crate::message::paxos::{Ballot, Vote};
+use crate::message::config_paxos::{Ballot, Vote};
 
 #[derive(Clone, Debug)]
 enum PaxosMessage {

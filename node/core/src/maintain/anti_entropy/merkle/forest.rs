@@ -28,7 +28,7 @@ use super::leaf_set::LeafSet;
 use crate::{
     cluster::buckets::Catalogue,
     message::BucketId,
-    model::{key::successor, versions::ContextKey},
+    model::{key::successor, versions::ContextMacKey},
     replica::{LocalRecord, RecordChange, Replica, merkle_hash::RecordHasher},
     storage::{
         Command, IoId, RecordKey, ScanBounds, ScanResult, Table,
@@ -42,7 +42,7 @@ const PAGE_ITEMS: usize = 256;
 const PAGE_BYTES: usize = 256 << 10;
 
 /// A scan restarts if more keys than this are written while it runs, which bounds its memory.
-const SCAN_WRITES_MAX: usize = 32_768;
+const WRITES_DURING_SCAN_MAX: usize = 32_768;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ScanReason {
@@ -97,7 +97,12 @@ enum ScanProgress {
 impl TreeScan {
     /// Records that a record's hash has changed from `old`, if that is known. Returns false if the scan can
     /// no longer be exact, or would take too much memory.
-    fn track_write(&mut self, record_key: &RecordKey, old: Option<u64>, new: u64) -> bool {
+    fn track_write_during_scan(
+        &mut self,
+        record_key: &RecordKey,
+        old: Option<u64>,
+        new: u64,
+    ) -> bool {
         if !(self.span.first..self.span.end).contains(&self.depth.leaf_of(record_key.token)) {
             return true;
         }
@@ -111,7 +116,7 @@ impl TreeScan {
             }
             Some(_) | None => {
                 self.written_hashes.insert(record_key.clone(), new);
-                self.written_hashes.len() <= SCAN_WRITES_MAX
+                self.written_hashes.len() <= WRITES_DURING_SCAN_MAX
             }
         }
     }
@@ -122,9 +127,10 @@ impl TreeScan {
             (Some((last, _)), search) if more || search.is_some() => {
                 self.bisection = None;
                 let key = RecordKey::parse(last);
-                let end = key
-                    .as_ref()
-                    .map_or_else(|| self.depth.leaves(), |key| self.depth.leaf_of(key.token));
+                let end = key.as_ref().map_or_else(
+                    || self.depth.leaf_count(),
+                    |key| self.depth.leaf_of(key.token),
+                );
                 let Some(key) = key.filter(|_| end == self.span.first) else {
                     return ScanProgress::Finished {
                         end,
@@ -135,7 +141,7 @@ impl TreeScan {
                 return ScanProgress::Paused(key);
             }
             (None, Some(search)) if items.is_ok() => LeafRange {
-                first: middle(search),
+                first: middle_leaf(search),
                 ..search
             },
             (Some(_) | None, None) if items.is_ok() && !more => {
@@ -149,7 +155,7 @@ impl TreeScan {
             // The page contains corruption at an unknown place. Find the corrupt leaf by binary search:
             // list the first half of the span, and see whether that fails too.
             (_, Some(search)) => LeafRange {
-                end: middle(search),
+                end: middle_leaf(search),
                 ..search
             },
             (_, None) => LeafRange {
@@ -167,19 +173,19 @@ impl TreeScan {
             };
         }
         let before = LeafRange {
-            end: middle(search),
+            end: middle_leaf(search),
             ..search
         };
-        ScanProgress::Bisecting(page_command(
+        ScanProgress::Bisecting(scan_page_command(
             self.io_id,
             self.start.clone(),
-            self.depth.start_key(before.end),
+            self.depth.leaf_start_key(before.end),
         ))
     }
 }
 
 /// Returns the middle leaf of a range of at least two Merkle leaves.
-const fn middle(span: LeafRange) -> u32 {
+const fn middle_leaf(span: LeafRange) -> u32 {
     span.first + (span.end - span.first) / 2
 }
 
@@ -227,7 +233,7 @@ pub(crate) struct MerkleForest {
 
 impl MerkleForest {
     pub(crate) fn new(
-        secret: &ContextKey,
+        secret: &ContextMacKey,
         me: NodeId,
         process_id: (NodeUuid, u64),
         depth: Depth,
@@ -263,7 +269,7 @@ impl MerkleForest {
 
     /// True once every leaf has been scanned.
     pub(crate) const fn is_built(&self) -> bool {
-        self.built_until == self.depth.leaves()
+        self.built_until == self.depth.leaf_count()
     }
 
     /// True if the trie can be compared with a peer's: it is built, and includes no dropped bucket.
@@ -289,7 +295,7 @@ impl MerkleForest {
     }
 
     /// Returns true if the store command with this I/O id belongs to the current scan.
-    pub(crate) fn is_waiting_for(&self, io_id: IoId) -> bool {
+    pub(crate) fn is_waiting_for_scan(&self, io_id: IoId) -> bool {
         let scan = self.scan.as_ref();
         scan.is_some_and(|scan| scan.io_id == io_id && !scan.is_paused)
     }
@@ -304,7 +310,7 @@ impl MerkleForest {
         !self.is_built() || !self.unhashed_leaves.is_empty() || !self.suspect_leaves.is_empty()
     }
 
-    pub(crate) const fn rescan_count(&self) -> usize {
+    pub(crate) const fn leaves_to_rescan_count(&self) -> usize {
         self.unhashed_leaves.len() + self.suspect_leaves.len()
     }
 
@@ -319,13 +325,13 @@ impl MerkleForest {
 
     /// Moves the audit, the background check of hashes against records, to the leaf of a token. A page that
     /// the audit is still reading will be ignored.
-    pub(crate) fn move_audit_to(&mut self, token: u64) {
+    pub(crate) fn set_audit_position(&mut self, token: u64) {
         self.audit_cursor = self.depth.leaf_of(token);
         self.scan.take_if(|scan| scan.reason == ScanReason::Audit);
     }
 
     /// Returns the token at which the current pass over all records continues.
-    pub(crate) fn next_token(&self) -> u64 {
+    pub(crate) fn next_scan_token(&self) -> u64 {
         let leaf = if self.is_built() {
             self.audit_cursor
         } else {
@@ -356,10 +362,10 @@ impl MerkleForest {
             .extend(included.filter(|id| catalogue.is_dropped(*id)));
         let before = self.placements.len();
         self.placements
-            .retain(|id, placement| stays_in_trie(catalogue, *id, *placement));
+            .retain(|id, placement| bucket_stays_in_trie(catalogue, *id, *placement));
         if self.placements.len() < before {
             // Delete the stored hashes' seal, which would look valid again if the bucket were dropped.
-            self.persisted.invalidate_seal();
+            self.persisted.distrust_stored_hashes();
             // Reset only the scan's progress. The leaf hashes stay until the scan replaces them,
             // because they must equal the hashes on disk.
             self.unhashed_leaves = LeafSet::default();
@@ -408,8 +414,9 @@ impl MerkleForest {
         let old = self.hasher.hash_record(record_key, old);
         let new = self.hasher.hash_record(record_key, new);
         // Abandon a scan that cannot account for this write. It restarts later.
-        self.scan
-            .take_if(|scan| !scan.track_write(record_key, is_readable.then_some(old), new));
+        self.scan.take_if(|scan| {
+            !scan.track_write_during_scan(record_key, is_readable.then_some(old), new)
+        });
         if self.built_until <= leaf {
             return;
         }
@@ -419,7 +426,7 @@ impl MerkleForest {
         }
         if let Some(placement) = self.resolve_placement(record_key.bucket, leaf, catalogue) {
             let trie = self.tries.entry(placement).or_default();
-            trie.add(leaf, new.wrapping_sub(old));
+            trie.add_to_leaf_hash(leaf, new.wrapping_sub(old));
         } else {
             self.persisted.outdated.insert(leaf);
         }
@@ -435,15 +442,15 @@ impl MerkleForest {
         if let Some(scan) = &mut self.scan {
             scan.io_id = io_id;
             scan.is_paused = false;
-            return Some(page_command(
+            return Some(scan_page_command(
                 io_id,
                 scan.start.clone(),
-                self.depth.start_key(scan.span.end),
+                self.depth.leaf_start_key(scan.span.end),
             ));
         }
         let all = |first| LeafRange {
             first,
-            end: self.depth.leaves(),
+            end: self.depth.leaf_count(),
         };
         let unhashed_leaves = self
             .unhashed_leaves
@@ -466,8 +473,8 @@ impl MerkleForest {
             None if audit => (ScanReason::Audit, all(self.audit_cursor)),
             None => return None,
         };
-        let start = self.depth.start_key(span.first);
-        let command = page_command(io_id, start.clone(), self.depth.start_key(span.end));
+        let start = self.depth.leaf_start_key(span.first);
+        let command = scan_page_command(io_id, start.clone(), self.depth.leaf_start_key(span.end));
         self.scan = Some(TreeScan {
             depth: self.depth,
             io_id,
@@ -548,10 +555,10 @@ impl MerkleForest {
             ScanReason::SuspectHash => findings.corrected_leaves = corrected,
             ScanReason::Audit => {
                 findings.corrected_leaves = corrected;
-                self.audit_cursor = end % self.depth.leaves();
+                self.audit_cursor = end % self.depth.leaf_count();
             }
         }
-        findings.is_pass_complete = end == self.depth.leaves()
+        findings.is_pass_complete = end == self.depth.leaf_count()
             && matches!(reason, ScanReason::InitialBuild | ScanReason::Audit);
         let was_suspect = matches!(reason, ScanReason::InitialBuild | ScanReason::SuspectHash);
         findings.suspect_span = (was_suspect || findings.corrected_leaves > 0).then_some(span);
@@ -587,7 +594,7 @@ impl MerkleForest {
                 .records
                 .push((record_key.clone(), local_state.clone()));
         }
-        if !is_single && local_state.is_suspect() {
+        if !is_single && local_state.may_lack_writes() {
             findings.corrupt_keys.push(record_key.clone());
         }
         scan.scanned_hashes.insert(record_key, hash);
@@ -607,7 +614,9 @@ impl MerkleForest {
         });
         // For a key with a write in progress, hash its last completed state. The scan may have read
         // either state.
-        for (record_key, local_state) in replica.active_durable_states(self.depth.tokens(span)) {
+        for (record_key, local_state) in
+            replica.active_keys_durable_states(self.depth.token_range(span))
+        {
             let is_passed = active
                 .partial_leaf
                 .as_ref()
@@ -712,9 +721,9 @@ impl MerkleForest {
                 .map(|(leaf, leaf_hash)| (*leaf, *leaf_hash))
                 .chain(gone)
             {
-                if trie.leaf(leaf) != leaf_hash {
+                if trie.leaf_hash(leaf) != leaf_hash {
                     wrong += 1;
-                    trie.set(leaf, leaf_hash);
+                    trie.set_leaf_hash(leaf, leaf_hash);
                     self.persisted.outdated.insert(leaf);
                 }
             }
@@ -726,7 +735,7 @@ impl MerkleForest {
     /// difference, if there is one.
     pub(crate) fn find_mismatch(
         &self,
-        secret: &ContextKey,
+        secret: &ContextMacKey,
         me: NodeId,
         objects: &[(Bytes, Bytes)],
         catalogue: &Catalogue,
@@ -744,7 +753,7 @@ impl MerkleForest {
             expected
                 .entry(placement)
                 .or_default()
-                .add(self.depth.leaf_of(key.token), hash);
+                .add_to_leaf_hash(self.depth.leaf_of(key.token), hash);
         }
         let empty = MerkleTrie::default();
         let all = self.depth.all_leaves();
@@ -754,11 +763,12 @@ impl MerkleForest {
             let expected = expected.get(placement).unwrap_or(&empty);
             let mut leaves = ours.nonzero_leaves(all).chain(expected.nonzero_leaves(all));
             let is_wrong = |leaf| {
-                ours.leaf(leaf) != expected.leaf(leaf) && !self.unhashed_leaves.contains(leaf)
+                ours.leaf_hash(leaf) != expected.leaf_hash(leaf)
+                    && !self.unhashed_leaves.contains(leaf)
             };
             let (leaf, _) = leaves.find(|(leaf, _)| is_wrong(*leaf))?;
-            let actual = ours.leaf(leaf);
-            let correct = expected.leaf(leaf);
+            let actual = ours.leaf_hash(leaf);
+            let correct = expected.leaf_hash(leaf);
             Some(format!(
                 "leaf {leaf} of {placement} is {actual:x}, stored is {correct:x}"
             ))
@@ -768,11 +778,11 @@ impl MerkleForest {
 
 /// True if a bucket's records still belong in the trie of `placement`. A dropped bucket's records stay until
 /// they are deleted.
-fn stays_in_trie(catalogue: &Catalogue, bucket: BucketId, placement: Placement) -> bool {
+fn bucket_stays_in_trie(catalogue: &Catalogue, bucket: BucketId, placement: Placement) -> bool {
     catalogue.is_dropped(bucket) || catalogue.placement(bucket) == Some(placement)
 }
 
-fn page_command(io_id: IoId, start: Bytes, end: Bytes) -> Command {
+fn scan_page_command(io_id: IoId, start: Bytes, end: Bytes) -> Command {
     Command::Scan {
         io_id,
         table: Table::Objects,

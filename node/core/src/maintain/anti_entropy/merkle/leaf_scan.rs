@@ -8,7 +8,7 @@
 use bytes::Bytes;
 use quorate_ring::Placement;
 
-use super::collection_sections::Sections;
+use super::collection_section_hashes::Sections;
 use crate::{
     cluster::buckets::Catalogue,
     message::anti_entropy::{ASK_SUBRANGES_MAX, KeyRange, LeafKey, RecordSummary},
@@ -105,7 +105,9 @@ impl LeafScan {
             corrupt_keys: Vec::new(),
         };
         if let Some(after) = &resumed {
-            let passed = scan.add_sections(sections, after).unwrap_or(after);
+            let passed = scan
+                .add_cached_section_hashes(sections, after)
+                .unwrap_or(after);
             scan.resume_key = Some(successor(&passed.store_key()));
         }
         let command = scan.next_page_command(io_id);
@@ -143,7 +145,7 @@ impl LeafScan {
             .as_ref()
             .filter(|until| self.depth.leaf_of(until.token) == last);
         let end = until.map_or_else(
-            || self.depth.start_key(last + 1),
+            || self.depth.leaf_start_key(last + 1),
             |until| successor(&until.store_key()),
         );
         if self.resume_key.as_ref() == Some(&end) {
@@ -160,7 +162,7 @@ impl LeafScan {
             bounds: ScanBounds::new(
                 self.resume_key
                     .clone()
-                    .unwrap_or_else(|| self.depth.start_key(first)),
+                    .unwrap_or_else(|| self.depth.leaf_start_key(first)),
                 end,
                 PAGE_ITEMS,
                 PAGE_BYTES,
@@ -205,7 +207,7 @@ impl LeafScan {
                 && catalogue.placement(record_key.bucket) == Some(self.placement)
             {
                 self.add_record(record_key.clone(), value, hasher);
-                if let Some(end) = self.add_sections(sections, &record_key) {
+                if let Some(end) = self.add_cached_section_hashes(sections, &record_key) {
                     passed = end.store_key();
                 }
             }
@@ -241,7 +243,7 @@ impl LeafScan {
 
     /// Adds the precomputed hashes of the sections that follow `after`, to avoid reading their records.
     /// Returns the last key covered.
-    fn add_sections<'a>(
+    fn add_cached_section_hashes<'a>(
         &mut self,
         sections: &'a Sections,
         after: &RecordKey,
@@ -279,7 +281,7 @@ impl LeafScan {
             let hash = hasher.hash_record(&record_key, &local_state);
             return self.add_to_subrange(record_key, hash, value.len());
         }
-        if local_state.is_suspect() {
+        if local_state.may_lack_writes() {
             self.corrupt_keys.push(record_key.clone());
         }
         let summary = match &local_state {
@@ -358,7 +360,7 @@ pub(crate) fn diff_key_lists(depth: Depth, ours: &[LeafKey], theirs: &[LeafKey])
         let Some(record_key) = our.or(their).map(|entry| &entry.record_key) else {
             return diff;
         };
-        let (pull, push) = repair_directions(our, their);
+        let (pull, push) = needs_pull_and_push(our, their);
         if !pull && !push {
             continue;
         }
@@ -378,7 +380,7 @@ pub(crate) fn diff_key_lists(depth: Depth, ours: &[LeafKey], theirs: &[LeafKey])
 
 /// Returns whether a key has to be pulled, and whether it has to be pushed. A record that the other
 /// node's version vector covers is not sent.
-fn repair_directions(our: Option<&LeafKey>, their: Option<&LeafKey>) -> (bool, bool) {
+fn needs_pull_and_push(our: Option<&LeafKey>, their: Option<&LeafKey>) -> (bool, bool) {
     let readable = |entry: Option<&LeafKey>| match entry.map(|entry| &entry.summary) {
         Some(RecordSummary::Record { vector, hash }) => Some((vector.clone(), *hash)),
         Some(RecordSummary::Unreadable) | None => None,
@@ -393,7 +395,7 @@ fn repair_directions(our: Option<&LeafKey>, their: Option<&LeafKey>) -> (bool, b
             let below = theirs.dominates(&ours);
             // Transfer from the node whose version vector is ahead. If the version vectors are
             // concurrent, or equal although the versions differ, transfer in both directions.
-            let is_unordered = ours.has_synthetic_actor();
+            let is_unordered = ours.has_placeholder_actor();
             (
                 !above || below || is_unordered,
                 !below || above || is_unordered,
@@ -408,7 +410,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        model::versions::{Actor, ContextKey, Dot, VersionVector},
+        model::versions::{Actor, ContextMacKey, Dot, VersionVector},
         storage::{BucketId, Unreadable},
     };
 
@@ -481,17 +483,17 @@ mod tests {
         corrupt: u32,
         width: usize,
     ) -> (Vec<RecordKey>, usize, usize) {
-        let catalogue = Catalogue::initial(3);
+        let catalogue = Catalogue::with_default_bucket(3);
         let bucket = catalogue.find("default").unwrap().id;
         let placement = Placement::new(3);
-        let mut hasher = RecordHasher::new(&ContextKey::new([1; 32]), NodeId::new(1));
+        let mut hasher = RecordHasher::new(&ContextMacKey::new([1; 32]), NodeId::new(1));
         let tokens = (0..2_000)
             .flat_map(|leaf| (0..each).map(move |at| Depth::MIN.first_token(leaf).unwrap() + at));
         let store: Vec<Bytes> = tokens
             .map(|token| RecordKey::new(token, bucket, Bytes::new()).store_key())
             .collect();
         let sections = Sections::new(
-            RecordHasher::new(&ContextKey::new([1; 32]), NodeId::new(1)),
+            RecordHasher::new(&ContextMacKey::new([1; 32]), NodeId::new(1)),
             1,
         );
         let range = KeyRange::default();
@@ -515,7 +517,8 @@ mod tests {
             commands += 1;
             records += page.len();
             let has_more = start + page.len() < end;
-            let is_corrupt = (bounds.start..bounds.end).contains(&Depth::MIN.start_key(corrupt));
+            let is_corrupt =
+                (bounds.start..bounds.end).contains(&Depth::MIN.leaf_start_key(corrupt));
             let items = if is_corrupt {
                 Err(Unreadable {
                     reason: String::new(),

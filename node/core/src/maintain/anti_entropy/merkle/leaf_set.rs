@@ -22,19 +22,19 @@ impl LeafSet {
 
     pub(crate) fn contains(&self, leaf: u32) -> bool {
         let group = self.groups.get(&(leaf / 64));
-        group.is_some_and(|bits| bits & bit(leaf) != 0)
+        group.is_some_and(|bits| bits & leaf_bit_mask(leaf) != 0)
     }
 
     pub(crate) fn insert(&mut self, leaf: u32) {
         let bits = self.groups.entry(leaf / 64).or_default();
-        self.len += usize::from(*bits & bit(leaf) == 0);
-        *bits |= bit(leaf);
+        self.len += usize::from(*bits & leaf_bit_mask(leaf) == 0);
+        *bits |= leaf_bit_mask(leaf);
     }
 
     pub(crate) fn remove(&mut self, leaf: u32) {
         if let Some(bits) = self.groups.get_mut(&(leaf / 64)) {
-            self.len -= usize::from(*bits & bit(leaf) != 0);
-            *bits &= !bit(leaf);
+            self.len -= usize::from(*bits & leaf_bit_mask(leaf) != 0);
+            *bits &= !leaf_bit_mask(leaf);
             if *bits == 0 {
                 self.groups.remove(&(leaf / 64));
             }
@@ -55,7 +55,7 @@ impl LeafSet {
         let mut groups = self.groups.range(from / 64..);
         groups.find_map(|(group, bits)| {
             let below = if *group == from / 64 {
-                bit(from) - 1
+                leaf_bit_mask(from) - 1
             } else {
                 0
             };
@@ -65,7 +65,7 @@ impl LeafSet {
     }
 }
 
-const fn bit(leaf: u32) -> u64 {
+const fn leaf_bit_mask(leaf: u32) -> u64 {
     1 << (leaf % 64)
 }
 

@@ -27,7 +27,8 @@ fn push(fixture: &mut Fixture, tokens: impl Iterator<Item = u64>) {
     };
     fixture.receive(2, Message::Tree { id, body });
     assert!(
-        take_tree_messages(fixture).contains(&(node(2), (id, TreeMessage::Pushed { failed: 0 })))
+        take_tree_messages(fixture)
+            .contains(&(node_id(2), (id, TreeMessage::Pushed { failed: 0 })))
     );
 }
 
@@ -55,7 +56,7 @@ fn pushes_to_fast_peer_are_pipelined() {
     for _ in 0..200 {
         let sent = take_tree_messages(&mut fixture)
             .into_iter()
-            .filter(|(to, _)| *to == node(2));
+            .filter(|(to, _)| *to == node_id(2));
         pending.extend(sent.map(|(_, request)| request));
         let (id, body) = match pending.pop() {
             Some((id, TreeMessage::Push { records })) => {
@@ -86,12 +87,12 @@ fn each_tree_level_cuts_repair_reads_sixteenfold() {
         fixture.deepen_trees_at(deepens_at);
         fixture.advance_ms(5_000);
         let view = fixture.node.view();
-        let objects = fixture.table(Table::Objects);
-        let stored = fixture.table(Table::Trees);
+        let objects = fixture.table_contents(Table::Objects);
+        let stored = fixture.table_contents(Table::Trees);
         assert!(view.is_tree_ready());
         assert_eq!(stored.len(), 512 / expected + 1, "the leaves and the seal");
         assert_eq!(
-            view.audit_tree(&objects)
+            view.audit_merkle_tree(&objects)
                 .or_else(|| view.audit_stored_tree(&objects, stored)),
             None
         );

@@ -2,8 +2,8 @@
 
 use super::*;
 use crate::{
-    message::range::{PageExtra, RangeKind, RangePage, ReadRange},
-    node::fixture::ranges::SentRead,
+    message::range_read::{PageExtra, RangePage, RangeReadPurpose, ReadRange},
+    node::fixture::range_reads::SentRead,
     replica::{Caller, Job, OpHandle},
     storage::{Command, RecordKey, scan::StoreRange},
 };
@@ -13,7 +13,7 @@ fn send_hashes(fixture: &mut Fixture, read: &SentRead, hashes: Vec<u64>, stop: O
         hashes,
         time_share: 1_000,
     });
-    fixture.send_page(
+    fixture.receive_peer_page(
         read,
         Ok(RangePage {
             rows: Vec::new(),
@@ -25,7 +25,7 @@ fn send_hashes(fixture: &mut Fixture, read: &SentRead, hashes: Vec<u64>, stop: O
 
 fn confirm_digests(fixture: &mut Fixture, reads: &[SentRead]) {
     for read in reads {
-        let RangeKind::Digest { expected, .. } = read.request.kind else {
+        let RangeReadPurpose::Digest { expected, .. } = read.request.kind else {
             panic!("{read:?} is no digest");
         };
         send_hashes(fixture, read, vec![expected], None);
@@ -38,7 +38,7 @@ fn stored_hashes(fixture: &Fixture) -> Vec<u64> {
         record_hash(cluster, &RecordKey::parse(&key).unwrap(), &record)
     };
     fixture
-        .table(Table::Objects)
+        .table_contents(Table::Objects)
         .into_iter()
         .map(hash)
         .collect()
@@ -51,9 +51,9 @@ fn matching_digests_delete_batch_without_sending_or_rereading() {
     assert_eq!(reads.len(), 3);
     fixture.store_log = Some(Vec::new());
     confirm_digests(&mut fixture, &reads[..2]);
-    assert_eq!(fixture.table(Table::Objects).len(), 200);
+    assert_eq!(fixture.table_contents(Table::Objects).len(), 200);
     confirm_digests(&mut fixture, &reads[2..]);
-    assert_eq!(fixture.table(Table::Objects), []);
+    assert_eq!(fixture.table_contents(Table::Objects), []);
     assert_eq!(fixture.take_handoffs(), []);
     assert!(matches!(
         fixture.store_log.unwrap()[..],
@@ -71,9 +71,9 @@ fn digest_mismatch_sends_only_differing_record_to_that_owner() {
     send_hashes(&mut fixture, &reads[0], hashes, None);
     let [(owner, (id, records))] = take_batches(&mut fixture).try_into().unwrap();
     assert_eq!((owner, records.len()), (reads[0].to, 1));
-    let differing = fixture.table(Table::Objects).remove(7);
+    let differing = fixture.table_contents(Table::Objects).remove(7);
     send_receipt(&mut fixture, owner, id, vec![WriteAck::Stored]);
-    assert_eq!(fixture.table(Table::Objects), [differing]);
+    assert_eq!(fixture.table_contents(Table::Objects), [differing]);
 }
 
 #[test]
@@ -86,7 +86,7 @@ fn truncated_digest_scan_resumes_at_next_partition() {
     let next_reads = fixture.take_range_reads();
     confirm_digests(&mut fixture, &next_reads);
     let skipped = fixture
-        .table(Table::Objects)
+        .table_contents(Table::Objects)
         .partition_point(|(key, _)| *key < next_reads[0].request.keys.start);
     let [(_, (_, records))] = take_batches(&mut fixture).try_into().unwrap();
     assert_eq!(records.len(), skipped);
@@ -99,12 +99,12 @@ fn digest_scan_truncated_in_later_partition_sends_no_records() {
         let reads = fixture.take_range_reads();
         confirm_digests(&mut fixture, &reads[1..]);
         let hashes = stored_hashes(&fixture)[..scanned].to_vec();
-        let (stop, _) = fixture.table(Table::Objects).remove(scanned - 1);
+        let (stop, _) = fixture.table_contents(Table::Objects).remove(scanned - 1);
         send_hashes(&mut fixture, &reads[0], hashes, Some(stop));
         let next_reads = fixture.take_range_reads();
         confirm_digests(&mut fixture, &next_reads);
         assert_eq!(fixture.take_handoffs(), []);
-        assert_eq!(fixture.table(Table::Objects), []);
+        assert_eq!(fixture.table_contents(Table::Objects), []);
     }
 }
 
@@ -112,9 +112,9 @@ fn digest_scan_truncated_in_later_partition_sends_no_records() {
 fn ring_change_invalidates_pending_digests() {
     let mut fixture = former_owner("value");
     let reads = fixture.take_range_reads();
-    fixture.adopt(&moving_config(&fixture.config(), &[1, 2, 3]));
+    fixture.adopt_config(&ring_change_config(&fixture.config(), &[1, 2, 3]));
     confirm_digests(&mut fixture, &reads);
-    assert_eq!(fixture.table(Table::Objects).len(), 200);
+    assert_eq!(fixture.table_contents(Table::Objects).len(), 200);
 }
 
 fn replicate(fixture: &mut Fixture, key: RecordKey) {
@@ -136,38 +136,38 @@ fn cleanup_keeps_record_written_after_scan() {
     let key = RecordKey::parse(&reads[0].request.keys.start).unwrap();
     replicate(&mut fixture, key.clone());
     // A bulk job evicts the record from the cache, so that only the range tracker can detect the write.
-    fixture
-        .node
-        .shared
-        .cx()
-        .submit_for(Caller::BulkItem(OpHandle(0), 0), &key, Job::ReadLatest);
+    fixture.node.shared.cx().submit_job_for(
+        Caller::BulkItem(OpHandle(0), 0),
+        &key,
+        Job::ReadLatest,
+    );
     confirm_digests(&mut fixture, &reads);
-    assert_eq!(fixture.table(Table::Objects).len(), 1);
+    assert_eq!(fixture.table_contents(Table::Objects).len(), 1);
 }
 
 #[test]
 fn owner_digest_covers_only_moved_and_synced_records() {
     let mut fixture = Fixture::new(5);
     let moved =
-        fixture.key_with(|_, owners| owners.contains(&node(1)) && !owners.contains(&node(2)));
-    fixture.hold_disk();
+        fixture.find_key(|_, owners| owners.contains(&node_id(1)) && !owners.contains(&node_id(2)));
+    fixture.hold_disk_completions();
     let key = fixture.record_key(&moved);
     replicate(&mut fixture, key);
     let hashes = stored_hashes(&fixture);
-    let foreign = fixture.key(false);
-    fixture.store_raw(&foreign, fixture.record(&foreign, "value"));
-    let kind = RangeKind::Digest {
+    let foreign = fixture.key_by_ownership(false);
+    fixture.store_raw(&foreign, fixture.peer_record(&foreign, "value"));
+    let kind = RangeReadPurpose::Digest {
         expected: 0,
         only_bucket: None,
     };
     // The scan overtakes the write.
     let held = fixture.held_completions.replace(<_>::default()).unwrap();
-    fixture.read_range(2, &ReadRange::new(kind, StoreRange::default(), 10));
+    fixture.receive_range_read(2, &ReadRange::new(kind, StoreRange::default(), 10));
     fixture.held_completions.as_mut().unwrap().extend(held);
-    fixture.release_one();
-    assert_eq!(fixture.take_pages(), []);
-    fixture.release_disk();
-    let extra = fixture.take_pages().remove(0).unwrap().extra;
+    fixture.release_one_completion();
+    assert_eq!(fixture.take_sent_pages(), []);
+    fixture.release_disk_completions();
+    let extra = fixture.take_sent_pages().remove(0).unwrap().extra;
     assert_eq!(
         extra,
         Some(PageExtra::Digest {

@@ -4,27 +4,27 @@ use quorate_wire::{BucketChange, BucketOptions, Response};
 
 use crate::{
     cluster::buckets::Catalogue,
-    message::{Message, RpcId, ring::RingMessage},
-    node::fixture::{Fixture, member, node},
+    message::{Message, RpcId, ring_change::RingMessage},
+    node::fixture::{Fixture, member, node_id},
 };
-use crate::{cluster::buckets::tests::ring_for, message::ring::ConfirmEpoch};
+use crate::{cluster::buckets::tests::ring_for, message::ring_change::ConfirmEpoch};
 
 /// Makes the node propose to drop a bucket, and then learn that another node dropped it first. The node
 /// learns this from a configuration `later` epochs after that drop. Returns its response to the client.
 fn race_bucket_drop(later: usize) -> &'static str {
     let mut fixture = Fixture::new(3);
     let config = fixture.config();
-    let mut catalogue = Catalogue::initial(3);
+    let mut catalogue = Catalogue::with_default_bucket(3);
     let options = BucketOptions::default();
     catalogue
-        .create(node(2), "carts", &options, &ring_for(3))
+        .create(node_id(2), "carts", &options, &ring_for(3))
         .unwrap();
     let created = config.with_buckets(catalogue.to_bytes().into(), "created".to_owned());
-    fixture.adopt(&created);
+    fixture.adopt_config(&created);
     let drop = fixture.request(BucketChange::Drop.for_bucket("carts").with_timeout(0));
-    assert!(fixture.reply(drop).is_none(), "nobody has voted yet");
+    assert!(fixture.reply_for(drop).is_none(), "nobody has voted yet");
     let next_epoch = quorate_ring::RingEpoch::new(created.epoch.get() + 1);
-    catalogue = crate::maintain::agreement::version_floors::catalogue_for_epoch(
+    catalogue = crate::maintain::agreement::strong_version_floors::catalogue_for_epoch(
         &fixture.node.shared.cx(),
         next_epoch,
     );
@@ -33,7 +33,7 @@ fn race_bucket_drop(later: usize) -> &'static str {
     for _ in 0..later {
         newest = newest.with_buckets(catalogue.to_bytes().into(), "something else".to_owned());
     }
-    fixture.adopt(&newest);
+    fixture.adopt_config(&newest);
     fixture.advance_ms(60_000);
     fixture.error_code(drop)
 }
@@ -56,7 +56,7 @@ fn new_bucket_replicas(nodes: usize, n: Option<u8>) -> Result<u8, &'static str> 
         .for_bucket("carts")
         .with_timeout(0),
     );
-    match fixture.reply(create) {
+    match fixture.reply_for(create) {
         Some(Response::Bucket(bucket)) => Ok(bucket.n),
         Some(Response::Error(error)) => Err(error.code.as_str()),
         other => panic!("{other:?}"),
@@ -75,7 +75,9 @@ fn replication_factor_may_exceed_node_count() {
 fn bucket_change_waits_for_live_nonmember() {
     let mut fixture = Fixture::new(1);
     let shared = &mut fixture.node.shared;
-    shared.cluster.add_peer(&mut shared.out, member(2));
+    shared
+        .cluster
+        .add_pending_member(&mut shared.out, member(2));
     let create = fixture.request(
         BucketChange::Create(BucketOptions::default())
             .for_bucket("carts")
@@ -94,22 +96,25 @@ fn bucket_change_waits_for_live_nonmember() {
     let [(to, (id, epoch))] = confirms[..] else {
         panic!("{confirms:?}");
     };
-    assert_eq!((to, epoch), (node(2), fixture.config().epoch));
+    assert_eq!((to, epoch), (node_id(2), fixture.config().epoch));
     assert!(
-        fixture.reply(create).is_none(),
+        fixture.reply_for(create).is_none(),
         "n2 does not know the bucket"
     );
     let message = RingMessage::Confirmed;
     fixture.receive(2, Message::Ring { id, message });
-    assert!(matches!(fixture.reply(create), Some(Response::Bucket(_))));
+    assert!(matches!(
+        fixture.reply_for(create),
+        Some(Response::Bucket(_))
+    ));
 }
 
 #[test]
 fn bucket_change_is_confirmed_once_config_is_durable() {
     let mut fixture = Fixture::new(3);
-    let mut catalogue = Catalogue::initial(3);
+    let mut catalogue = Catalogue::with_default_bucket(3);
     catalogue
-        .create(node(2), "carts", &BucketOptions::default(), &ring_for(3))
+        .create(node_id(2), "carts", &BucketOptions::default(), &ring_for(3))
         .unwrap();
     let config = fixture
         .config()
@@ -122,11 +127,11 @@ fn bucket_change_is_confirmed_once_config_is_durable() {
             epoch: config.epoch,
         })),
     );
-    fixture.hold_disk();
-    fixture.adopt(&config);
-    let confirmed = (node(2), ring(RingMessage::Confirmed));
+    fixture.hold_disk_completions();
+    fixture.adopt_config(&config);
+    let confirmed = (node_id(2), ring(RingMessage::Confirmed));
     assert!(!fixture.sent.contains(&confirmed));
-    fixture.release_disk();
+    fixture.release_disk_completions();
     assert!(fixture.sent.contains(&confirmed));
     assert_eq!(fixture.node.view().buckets(), catalogue.list());
 }

@@ -1,16 +1,16 @@
 //! The cluster version of a new cluster, and state that a node cannot read.
 
 use bytes::Bytes;
-use quorate_ring::{ClusterConfig, ClusterVersion, NotFinalized};
+use quorate_ring::{ClusterConfig, ClusterVersion, UpgradeNotFinalized};
 use quorate_wire::{Request, Response, upgrade::UpgradeState};
 
 use crate::{
-    effect::event::Event,
-    message::{Message, RpcId, ring::RingMessage},
+    effect::observability_event::Event,
+    message::{Message, RpcId, ring_change::RingMessage},
     node::fixture::Fixture,
     storage::{
         Table, Write,
-        ring::{META_CONFIG_KEY, META_SCRUB_KEY, META_VERSION_KEY},
+        cluster_state::{META_CONFIG_KEY, META_SCRUB_KEY, META_VERSION_KEY},
     },
 };
 
@@ -18,13 +18,17 @@ use crate::{
 fn new_cluster_starts_at_newest_version() {
     let fixture = Fixture::new(3);
     assert_eq!(fixture.config().version, ClusterVersion::NEWEST);
-    assert!(fixture.read(Table::Meta, META_VERSION_KEY).is_some());
+    assert!(
+        fixture
+            .read_from_disk(Table::Meta, META_VERSION_KEY)
+            .is_some()
+    );
 }
 
 #[test]
 fn node_stops_serving_on_unreadable_config() {
     let changes: [fn(&ClusterConfig) -> ClusterConfig; 3] = [
-        |config| config.with_access(vec![0xc1]),
+        |config| config.with_access_rules(vec![0xc1]),
         |config| config.with_buckets(vec![0xc1], String::new()),
         |config| config.with_version(ClusterVersion::new(ClusterVersion::NEWEST.get() + 1)),
     ];
@@ -45,7 +49,7 @@ fn node_stops_serving_on_unreadable_config() {
         ));
         assert!(!fixture.node.view().is_ready());
         let get = fixture.get("key", 1);
-        assert_eq!(fixture.reply(get), None);
+        assert_eq!(fixture.reply_for(get), None);
         fixture.restart();
         assert_eq!(fixture.config(), before);
     }
@@ -54,7 +58,7 @@ fn node_stops_serving_on_unreadable_config() {
 #[test]
 fn corrupt_scrub_checkpoint_is_reported() {
     let mut fixture = Fixture::new(3);
-    fixture.write(vec![Write::meta(
+    fixture.write_to_disk(vec![Write::put_meta(
         META_SCRUB_KEY,
         Bytes::from_static(b"corrupt"),
     )]);
@@ -68,29 +72,31 @@ fn corrupt_scrub_checkpoint_is_reported() {
 
 #[test]
 fn lone_initial_member_reports_no_unfinished_upgrade() {
-    let mut fixture = Fixture::with_verdict(3, None);
+    let mut fixture = Fixture::with_directory_verdict(3, None);
     let request = fixture.request(Request::Status);
     fixture.advance_ms(5_000);
-    let Some(Response::Status(status)) = fixture.reply(request) else {
-        panic!("{:?}", fixture.reply(request));
+    let Some(Response::Status(status)) = fixture.reply_for(request) else {
+        panic!("{:?}", fixture.reply_for(request));
     };
     assert_eq!(status.upgrade(), UpgradeState::Unknown);
 }
 
 #[test]
-fn unfinalized_configuration_stops_a_new_initial_member_but_not_a_member_that_is_ahead() {
-    let mut initial_member = Fixture::with_verdict(3, None);
-    let mut old = initial_member.config().with_directories(&[], String::new());
+fn unfinalized_config_stops_only_new_initial_member() {
+    let mut initial_member = Fixture::with_directory_verdict(3, None);
+    let mut old = initial_member
+        .config()
+        .with_data_dir_ids(&[], String::new());
     old.version = ClusterVersion::V1;
     for (fixture, stops) in [(&mut initial_member, true), (&mut Fixture::new(3), false)] {
-        let before = fixture.read(Table::Meta, META_CONFIG_KEY);
+        let before = fixture.read_from_disk(Table::Meta, META_CONFIG_KEY);
         let (id, message) = (RpcId(0), RingMessage::ClusterConfig(old.to_bytes().into()));
         fixture.receive(2, Message::Ring { id, message });
-        let reason = NotFinalized.to_string();
+        let reason = UpgradeNotFinalized.to_string();
         assert_eq!(
             fixture.events.contains(&Event::UnreadableConfig { reason }),
             stops
         );
-        assert_eq!(fixture.read(Table::Meta, META_CONFIG_KEY), before);
+        assert_eq!(fixture.read_from_disk(Table::Meta, META_CONFIG_KEY), before);
     }
 }

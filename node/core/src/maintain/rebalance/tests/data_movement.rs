@@ -7,15 +7,16 @@ use super::*;
 use crate::{
     message::{
         WriteAck,
-        range::{PageExtra, RangeKind, ReadRange},
+        range_read::{PageExtra, RangeReadPurpose, ReadRange},
     },
     model::{gc_epoch::GcEpoch, versions::VersionVector},
     node::fixture::{
-        member, moving_config,
-        ranges::{SentRead, row, transfer_page},
+        member,
+        range_reads::{SentRead, row, transfer_page},
+        ring_change_config,
     },
     replica::merkle_hash::RecordHasher,
-    storage::{gc_epochs::slot_of, scan::StoreRange},
+    storage::{gc_epochs::slot_of_token, scan::StoreRange},
 };
 
 /// Delivers a copy of the key's record that another node has replicated under ring epoch `epoch`.
@@ -25,7 +26,7 @@ fn replicate(fixture: &mut Fixture, key: &str, epoch: RingEpoch) {
         id: RpcId(1),
         epoch,
         key: record_key,
-        record: fixture.record(key, "value"),
+        record: fixture.peer_record(key, "value"),
         gc_epoch: GcEpoch::ZERO,
     };
     fixture.receive(2, copy);
@@ -49,19 +50,19 @@ fn acknowledged(fixture: &mut Fixture) -> Option<bool> {
 
 /// Returns a key that `n1` owns now, and whose owners change under `config` if and only if `moves`.
 fn key(fixture: &Fixture, config: &ClusterConfig, moves: bool) -> String {
-    fixture.key_with(|record_key, owners| {
-        owners.contains(&node(1)) && config.changes_owners(Token::new(record_key.token)) == moves
+    fixture.find_key(|record_key, owners| {
+        owners.contains(&node_id(1)) && config.changes_owners(Token::new(record_key.token)) == moves
     })
 }
 
 #[test]
 fn new_owner_pulls_from_all_old_owners_except_dead() {
-    for dead in [None, Some(node(5))] {
+    for dead in [None, Some(node_id(5))] {
         let mut fixture = Fixture::new(5);
         let before = fixture.config().ring;
-        let mut without = moving_config(&fixture.config(), &[1, 2, 3, 4]);
+        let mut without = ring_change_config(&fixture.config(), &[1, 2, 3, 4]);
         without.dead.extend(dead);
-        fixture.adopt(&without);
+        fixture.adopt_config(&without);
         let pulled = fixture.serve_transfers(&[]);
         assert!(!pulled.is_empty());
         for (_, tokens) in &pulled {
@@ -69,7 +70,7 @@ fn new_owner_pulls_from_all_old_owners_except_dead() {
             let mut sources: Vec<NodeId> = same.map(|(from, _)| *from).collect();
             let owners = before.owners(Token::new(*tokens.start()), Placement::new(3));
             let mut owners = owners.to_vec();
-            owners.retain(|owner| *owner != node(1) && Some(*owner) != dead);
+            owners.retain(|owner| *owner != node_id(1) && Some(*owner) != dead);
             sources.sort_unstable();
             owners.sort_unstable();
             assert_eq!(sources, owners);
@@ -80,7 +81,7 @@ fn new_owner_pulls_from_all_old_owners_except_dead() {
 #[test]
 fn down_source_does_not_block_other_transfers() {
     let mut fixture = Fixture::new(5);
-    fixture.adopt(&moving_config(&fixture.config(), &[1, 2, 3, 4]));
+    fixture.adopt_config(&ring_change_config(&fixture.config(), &[1, 2, 3, 4]));
     let stalled = fixture.take_range_reads().remove(0);
     fixture.stop_peer(stalled.to);
     fixture.advance_ms(300);
@@ -94,7 +95,7 @@ fn down_source_does_not_block_other_transfers() {
 
 /// Returns how many records a transfer request lists as already present.
 fn claimed_count(pull: &SentRead) -> usize {
-    let RangeKind::Transfer {
+    let RangeReadPurpose::Transfer {
         existing_hashes: hashes,
         ..
     } = &pull.request.kind
@@ -107,25 +108,25 @@ fn claimed_count(pull: &SentRead) -> usize {
 #[test]
 fn later_sources_skip_already_transferred_records() {
     let mut fixture = Fixture::new(5);
-    let config = moving_config(&fixture.config(), &[1, 2, 3, 4]);
-    let key = fixture.key_with(|record_key, owners| {
+    let config = ring_change_config(&fixture.config(), &[1, 2, 3, 4]);
+    let key = fixture.find_key(|record_key, owners| {
         let token = Token::new(record_key.token);
-        !owners.contains(&node(1))
+        !owners.contains(&node_id(1))
             && config
                 .ring
                 .owners(token, Placement::new(3))
-                .contains(&node(1))
+                .contains(&node_id(1))
     });
     let record_key = fixture.record_key(&key);
-    let row = row(&record_key, fixture.record(&key, "value"));
-    fixture.adopt(&config);
+    let row = row(&record_key, fixture.peer_record(&key, "value"));
+    fixture.adopt_config(&config);
     let mut claimed = Vec::new();
     while claimed.len() < 3 {
         for pull in fixture.take_range_reads() {
             let has_key = pull.request.keys.contains(&row.key);
             claimed.extend(has_key.then(|| claimed_count(&pull)));
             let rows = Vec::from_iter((has_key && claimed_count(&pull) == 0).then(|| row.clone()));
-            fixture.send_page(&pull, Ok(transfer_page(rows)));
+            fixture.receive_peer_page(&pull, Ok(transfer_page(rows)));
         }
         fixture.advance_ms(300);
     }
@@ -135,36 +136,37 @@ fn later_sources_skip_already_transferred_records() {
 #[test]
 fn transfer_omits_records_receiver_already_has() {
     let mut fixture = Fixture::new(3);
-    let key = fixture.key(true);
+    let key = fixture.key_by_ownership(true);
     let put = fixture.put(&key, |write| write.w = Some(1));
     fixture.expect_written(put);
     let record_key = fixture.record_key(&key);
     let record = fixture.read_raw(&key).expect("it is stored");
-    let mut hasher = RecordHasher::new(&fixture.node.shared.cluster.context_key, node(9));
+    let mut hasher = RecordHasher::new(&fixture.node.shared.cluster.context_key, node_id(9));
     let store_key = record_key.store_key();
     let hash = hasher.hash_stored_bytes(&store_key, &record);
     for (hashes, expected) in [(hash ^ 1, 1), (hash, 0)] {
-        let kind = RangeKind::Transfer {
+        let kind = RangeReadPurpose::Transfer {
             existing_hashes: [hashes].into(),
             skipped_placements: Vec::new(),
             only_bucket: None,
             bytes_max: usize::MAX,
         };
-        let page = fixture.own_page(&ReadRange::new(kind, StoreRange::default(), 10));
-        assert_eq!(page.unwrap().transferred().len(), expected);
+        let page = fixture.read_own_page(&ReadRange::new(kind, StoreRange::default(), 10));
+        assert_eq!(page.unwrap().transferred_records().len(), expected);
     }
 }
 
 #[test]
 fn transfer_sends_no_unowned_records_to_remote_site() {
     let mut fixture = Fixture::new(3);
-    let key = fixture.key(true);
+    let key = fixture.key_by_ownership(true);
     fixture.put(&key, |write| write.w = Some(1));
     let config = fixture.config();
-    let members = (1..=3).map(member).chain(member(4).in_site("us"));
-    let ring = config.ring.successor(members.collect()).unwrap();
-    fixture.adopt(&config.begin_change(ring, Vec::new(), "test".to_owned(), |_| NodeUuid::ANY));
-    let kind = RangeKind::Transfer {
+    let members = (1..=3).map(member).chain(member(4).with_site("us"));
+    let ring = config.ring.next_ring(members.collect()).unwrap();
+    fixture
+        .adopt_config(&config.begin_change(ring, Vec::new(), "test".to_owned(), |_| NodeUuid::ANY));
+    let kind = RangeReadPurpose::Transfer {
         existing_hashes: [].into(),
         skipped_placements: Vec::new(),
         only_bucket: None,
@@ -172,16 +174,16 @@ fn transfer_sends_no_unowned_records_to_remote_site() {
     };
     let everything = ReadRange::new(kind, StoreRange::default(), 10);
     for (from, expected) in [(2, 1), (4, 0)] {
-        fixture.read_range(from, &everything);
-        let page = fixture.take_pages().pop().unwrap().unwrap();
-        assert_eq!(page.transferred().len(), expected);
+        fixture.receive_range_read(from, &everything);
+        let page = fixture.take_sent_pages().pop().unwrap().unwrap();
+        assert_eq!(page.transferred_records().len(), expected);
     }
 }
 
 #[test]
 fn read_switch_waits_for_all_transfers() {
     let mut fixture = Fixture::new(3);
-    fixture.adopt(&moving_config(&fixture.config(), &[1, 2, 3, 4]));
+    fixture.adopt_config(&ring_change_config(&fixture.config(), &[1, 2, 3, 4]));
     fixture.serve_transfers(&[]);
     for from in 2..=4 {
         send_progress(&mut fixture, from, |progress| {
@@ -197,7 +199,11 @@ fn read_switch_waits_for_all_transfers() {
             .filter(|(_, message)| matches!(message, RingMessage::Prepare { .. }))
             .count()
     };
-    assert_eq!(ballots(&mut fixture), 0, "n4 would serve reads without the data");
+    assert_eq!(
+        ballots(&mut fixture),
+        0,
+        "n4 would serve reads without the data"
+    );
     send_progress(&mut fixture, 4, |_| {});
     fixture.advance_ms(5_000);
     assert_ne!(ballots(&mut fixture), 0);
@@ -206,11 +212,11 @@ fn read_switch_waits_for_all_transfers() {
 #[test]
 fn stale_epoch_write_is_rejected_only_for_moving_keys() {
     let mut fixture = Fixture::new(5);
-    let config = moving_config(&fixture.config(), &[1, 2, 3, 4]);
+    let config = ring_change_config(&fixture.config(), &[1, 2, 3, 4]);
     let before = fixture.config().epoch;
     for moves in [true, false] {
         let key = key(&fixture, &config, moves);
-        fixture.adopt(&config);
+        fixture.adopt_config(&config);
         replicate(&mut fixture, &key, before);
         assert_eq!(acknowledged(&mut fixture), Some(!moves));
     }
@@ -219,33 +225,33 @@ fn stale_epoch_write_is_rejected_only_for_moving_keys() {
 #[test]
 fn write_overtaken_by_ring_change_is_not_acknowledged() {
     let mut fixture = Fixture::new(5);
-    let config = moving_config(&fixture.config(), &[1, 2, 3, 4]);
+    let config = ring_change_config(&fixture.config(), &[1, 2, 3, 4]);
     let key = key(&fixture, &config, true);
-    fixture.hold_disk();
-    fixture.adopt(&config);
+    fixture.hold_disk_completions();
+    fixture.adopt_config(&config);
     let before = fixture.config().epoch;
     replicate(&mut fixture, &key, before);
-    fixture.release_disk();
+    fixture.release_disk_completions();
     assert_eq!(acknowledged(&mut fixture), Some(false));
 }
 
 #[test]
 fn newer_epoch_message_waits_for_config() {
     let mut fixture = Fixture::new(3);
-    let config = moving_config(&fixture.config(), &[1, 2, 3, 4]);
-    let key = fixture.key(true);
+    let config = ring_change_config(&fixture.config(), &[1, 2, 3, 4]);
+    let key = fixture.key_by_ownership(true);
     replicate(&mut fixture, &key, config.epoch);
     assert_eq!(acknowledged(&mut fixture), None);
     assert_eq!(
         take_ring_messages(&mut fixture),
-        [(node(2), RingMessage::FetchConfig)]
+        [(node_id(2), RingMessage::FetchConfig)]
     );
-    fixture.adopt(&config);
+    fixture.adopt_config(&config);
     assert_eq!(acknowledged(&mut fixture), Some(true));
 }
 
 fn vector(fixture: &Fixture, key: &str) -> VersionVector {
-    let record = fixture.stored(key).expect("it is stored");
+    let record = fixture.stored_record(key).expect("it is stored");
     record.version_set.version_vector().clone()
 }
 
@@ -253,16 +259,16 @@ fn vector(fixture: &Fixture, key: &str) -> VersionVector {
 fn former_owner() -> (Fixture, String) {
     let mut fixture = Fixture::new(3);
     let config = stable_config(&fixture.config(), &[1, 2, 3, 4]);
-    let key = fixture.key_with(|record_key, _| {
+    let key = fixture.find_key(|record_key, _| {
         let owners = config
             .ring
             .owners(Token::new(record_key.token), Placement::new(3));
-        !owners.contains(&node(1))
+        !owners.contains(&node_id(1))
     });
     let put = fixture.put(&key, |write| write.w = Some(1));
     fixture.expect_written(put);
     fixture.take_replicates();
-    fixture.adopt(&config);
+    fixture.adopt_config(&config);
     (fixture, key)
 }
 
@@ -289,9 +295,12 @@ fn former_owner_deletes_record_after_all_owners_confirm() {
     for (to, id) in sent {
         fixture.ack_handoff(to, id, WriteAck::Durable, &vector);
     }
-    assert!(fixture.stored(&key).is_some(), "one owner may lack it");
+    assert!(
+        fixture.stored_record(&key).is_some(),
+        "one owner may lack it"
+    );
     fixture.ack_handoff(last.0, last.1, WriteAck::Durable, &vector);
-    assert!(fixture.stored(&key).is_none());
+    assert!(fixture.stored_record(&key).is_none());
 }
 
 #[test]
@@ -299,14 +308,14 @@ fn returning_owner_refetches_record_with_pending_delete() {
     let (mut fixture, key) = former_owner();
     fixture.node.shared.replica.clear_cache();
     fixture.holds_reads = true;
-    fixture.hold_disk();
+    fixture.hold_disk_completions();
     let vector = vector(&fixture, &key);
     for (to, id) in fixture.take_handoffs() {
         fixture.ack_handoff(to, id, WriteAck::Durable, &vector);
     }
     // Only the read before the deletion hangs.
     assert_eq!(fixture.drop_held_completions(), 1);
-    fixture.adopt(&moving_config(&fixture.config(), &[1, 2, 3]));
+    fixture.adopt_config(&ring_change_config(&fixture.config(), &[1, 2, 3]));
     let store_key = fixture.record_key(&key).store_key();
     let mut claimed = Vec::new();
     for _ in 0..20 {
@@ -317,7 +326,7 @@ fn returning_owner_refetches_record_with_pending_delete() {
                     .contains(&store_key)
                     .then(|| claimed_count(&pull)),
             );
-            fixture.send_page(&pull, Ok(transfer_page(Vec::new())));
+            fixture.receive_peer_page(&pull, Ok(transfer_page(Vec::new())));
         }
         fixture.advance_ms(300);
     }
@@ -327,12 +336,15 @@ fn returning_owner_refetches_record_with_pending_delete() {
 #[test]
 fn ring_change_can_be_aborted_until_reads_switch() {
     let mut fixture = Fixture::new(3);
-    let config = moving_config(&fixture.config(), &[1, 2, 3, 4]);
-    fixture.adopt(&config);
+    let config = ring_change_config(&fixture.config(), &[1, 2, 3, 4]);
+    fixture.adopt_config(&config);
     let abort = |fixture: &mut Fixture| fixture.ring_request(RingRequest::Abort);
     let aborted = abort(&mut fixture);
-    assert!(fixture.reply(aborted).is_none(), "it is being agreed on");
-    fixture.adopt(&config.switch_reads(|_| NodeUuid::ANY));
+    assert!(
+        fixture.reply_for(aborted).is_none(),
+        "it is being agreed on"
+    );
+    fixture.adopt_config(&config.switch_reads_to_new_ring(|_| NodeUuid::ANY));
     let late = abort(&mut fixture);
     assert_eq!(fixture.error_code(late), "conflict");
 }
@@ -342,18 +354,18 @@ fn ring_change_can_be_aborted_until_reads_switch() {
 fn new_owner_adopts_gc_epochs_of_old_owners() {
     let mut fixture = Fixture::new(5);
     let gc_epoch = GcEpoch::ZERO.next(fixture.config().epoch);
-    fixture.adopt(&moving_config(&fixture.config(), &[1, 2, 3, 4]));
+    fixture.adopt_config(&ring_change_config(&fixture.config(), &[1, 2, 3, 4]));
     let pull = fixture.take_range_reads().remove(0);
-    let first = *pull.request.keys.tokens().start();
+    let first = *pull.request.keys.token_range().start();
     let mut page = transfer_page(Vec::new());
     page.extra = Some(PageExtra::Transfer {
-        gc_epochs: vec![(slot_of(first), gc_epoch)],
+        gc_epochs: vec![(slot_of_token(first), gc_epoch)],
         time_share: 0,
         missing: <_>::default(),
     });
     // Later pages omit this slot's GC epoch, so the node must adopt it from the first page.
     page.last_key = Some(pull.request.keys.start.clone());
-    fixture.send_page(&pull, Ok(page));
+    fixture.receive_peer_page(&pull, Ok(page));
     fixture.advance_ms(300);
     fixture.serve_transfers(&[]);
     fixture.advance_ms(1_000);
@@ -367,7 +379,7 @@ fn ring_status_shows_health_condition_of_stuck_member() {
     send_progress(&mut fixture, 3, |progress| {
         progress.blocking_condition = hanging;
     });
-    fixture.adopt(&moving_config(&fixture.config(), &[1, 2, 3, 4]));
+    fixture.adopt_config(&ring_change_config(&fixture.config(), &[1, 2, 3, 4]));
     let condition = |fixture: &mut Fixture| {
         let request = fixture.ring_request(RingRequest::Transfers);
         fixture
@@ -396,6 +408,6 @@ fn connection_error_is_reported_only_while_peer_is_unreachable() {
         "refused".to_owned(),
     )];
     assert_eq!(fixture.node.view().status().unreachable, []);
-    fixture.stop_peer(node(2));
+    fixture.stop_peer(node_id(2));
     assert_eq!(fixture.node.view().status().unreachable.len(), 1);
 }

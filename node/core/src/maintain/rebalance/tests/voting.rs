@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::*;
-use crate::{effect::event::Event, node::fixture::moving_config};
+use crate::{effect::observability_event::Event, node::fixture::ring_change_config};
 
 fn ballot(round: u64) -> Ballot {
     Ballot {
@@ -25,7 +25,7 @@ fn vote(fixture: &mut Fixture, from: usize, message: RingMessage) -> Option<Vote
 
 /// A configuration in which `n3` leaves the ring.
 fn config_without_n3(fixture: &Fixture) -> ClusterConfig {
-    moving_config(&fixture.config(), &[1, 2])
+    ring_change_config(&fixture.config(), &[1, 2])
 }
 
 fn prepare(fixture: &Fixture, round: u64) -> RingMessage {
@@ -115,7 +115,7 @@ fn proposer_adopts_previously_accepted_value() {
     let leave = config_without_n3(&fixture);
     let accepted = Some((ballot(1), leave.to_bytes().into()));
     assert_eq!(proposed_after_promise(&mut fixture, accepted), leave);
-    fixture.adopt(&leave);
+    fixture.adopt_config(&leave);
     assert_eq!(
         fixture.error_code(request),
         "conflict",
@@ -160,10 +160,10 @@ fn voter_reproposes_accepted_value_after_timeout() {
 fn config_takes_effect_once_durable() {
     let mut fixture = Fixture::new(3);
     let leave = config_without_n3(&fixture);
-    fixture.hold_disk();
-    fixture.adopt(&leave);
+    fixture.hold_disk_completions();
+    fixture.adopt_config(&leave);
     assert_ne!(fixture.config(), leave);
-    fixture.release_disk();
+    fixture.release_disk_completions();
     assert_eq!(fixture.config(), leave);
     fixture.restart();
     assert_eq!(fixture.config(), leave);
@@ -176,7 +176,7 @@ fn forked_config_is_reported_and_not_adopted() {
         previous_hash: 1,
         ..config_without_n3(&fixture)
     };
-    fixture.adopt(&other);
+    fixture.adopt_config(&other);
     assert_ne!(fixture.config(), other);
     let fork = |event: &Event| matches!(event, Event::RingFork { .. });
     assert!(fixture.events.iter().any(fork));

@@ -3,7 +3,7 @@
 use super::*;
 
 pub(super) fn messages() -> Vec<Message> {
-    let prefix = Prefix::new(8, 3).unwrap();
+    let prefix = TokenPrefix::new(8, 3).unwrap();
     let mut vector = VersionVector::new();
     let uuid = NodeUuid::new(7);
     let actor = Actor { uuid, epoch: 2 };
@@ -49,9 +49,13 @@ pub(super) fn messages() -> Vec<Message> {
         },
         TreeMessage::Pulled {
             records: vec![
-                (record_key(), ReplicaState::Present(RECORD), GcEpoch::ZERO),
-                (record_key(), ReplicaState::Absent, GcEpoch::ZERO),
-                (record_key(), ReplicaState::Unreadable, GcEpoch::ZERO),
+                (
+                    record_key(),
+                    ReplicaKeyState::Present(RECORD),
+                    GcEpoch::ZERO,
+                ),
+                (record_key(), ReplicaKeyState::Absent, GcEpoch::ZERO),
+                (record_key(), ReplicaKeyState::Unreadable, GcEpoch::ZERO),
             ],
         },
         TreeMessage::Push {
@@ -63,7 +67,7 @@ pub(super) fn messages() -> Vec<Message> {
             placement: Placement::new(3),
             ms_ago: 7,
         },
-        TreeMessage::Roots(Roots {
+        TreeMessage::Roots(MerkleRoots {
             ready: true,
             hints: 1,
             repair_seq: 2,

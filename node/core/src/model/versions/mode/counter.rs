@@ -23,24 +23,24 @@ pub use self::{
     expiry::WindowLifetime,
     state::{
         AckState, CompactedBase, CompactionRound, Counter, CounterContext, CounterRejection,
-        DUPLICATES_MAX, Increment, IncrementCopies, RecentIncrement, Shard, ShardTotal, WindowEnd,
-        WindowSums,
+        DUPLICATE_INCREMENTS_MAX, Increment, IncrementCopies, RecentIncrement, Shard, ShardTotal,
+        TtlWindowEnd, TtlWindowSums,
     },
 };
 use super::interface::{
-    BucketRules, Protocol, RecordCompaction, RecordRules, RetryHandling, TtlStart, WriteEffect,
-    WriteRules, bucket_error, parse_amount, unsupported_update,
+    BucketRules, RecordCompaction, RecordRules, ReplicationProtocol, RetryHandling, TtlStart,
+    WriteEffect, WriteRules, bucket_error, parse_increment_amount, unsupported_update,
 };
 use crate::model::versions::{
-    context::{Context, short_hash},
+    causal_context::{Context, short_hash},
     dot::{Actor, Dot, OpId},
+    last_op_per_writer::TimestampedOp,
     version_set::{ModeState, RecentOps, Sibling, VersionSet},
     version_vector::VersionVector,
-    writer_table::DatedOp,
 };
 
 pub(super) const BUCKET_RULES: BucketRules = BucketRules {
-    protocol: Protocol::Eventual(effect_of_request),
+    protocol: ReplicationProtocol::Eventual(effect_of_request),
     retries: RetryHandling::Subtracted,
     ttl_start: TtlStart::CounterWindow,
     uses_timestamps: false,
@@ -70,8 +70,8 @@ fn effect_of_request(
         UpdateKind::Increment => {
             check_options(bucket, request)?;
             Ok(WriteEffect::Increment(IncrementArgs {
-                amount: parse_amount(request)?,
-                lifetime: window_lifetime(bucket, request),
+                amount: parse_increment_amount(request)?,
+                lifetime: ttl_window_lifetime(bucket, request),
             }))
         }
         UpdateKind::Set | UpdateKind::Add => {
@@ -111,30 +111,30 @@ fn check_options(bucket: &BucketInfo, request: &WriteRequest) -> Result<(), Erro
 }
 
 /// Returns the lifetime of the counter's new TTL window, in case this increment starts one.
-fn window_lifetime(bucket: &BucketInfo, request: &WriteRequest) -> WindowLifetime {
+fn ttl_window_lifetime(bucket: &BucketInfo, request: &WriteRequest) -> WindowLifetime {
     let ttl_ms = request.ttl_ms.unwrap_or(bucket.ttl_ms);
     match request.expires_at_ms {
-        Some(at_ms) => WindowLifetime::Until(WindowEnd(at_ms)),
-        None if ttl_ms == 0 => WindowLifetime::Until(WindowEnd::NEVER),
+        Some(at_ms) => WindowLifetime::Until(TtlWindowEnd(at_ms)),
+        None if ttl_ms == 0 => WindowLifetime::Until(TtlWindowEnd::NEVER_EXPIRES),
         None => WindowLifetime::Ttl(ttl_ms),
     }
 }
 
 impl RecordRules for Counter {
-    fn computes_version(&self) -> bool {
+    fn has_derived_sibling(&self) -> bool {
         true
     }
 
-    fn computes_vector(&self) -> bool {
+    fn has_derived_version_vector(&self) -> bool {
         true
     }
 
     fn find_op(&self, _: &VersionSet, op: OpId) -> Option<u32> {
-        self.amount_of(op.hash()).map(|_| 0)
+        self.increment_amount(op.hash()).map(|_| 0)
     }
 
-    fn may_have_evicted_op(&self, _: &VersionSet, dated: DatedOp) -> bool {
-        self.may_have_dropped(dated.op, dated.at_ms)
+    fn may_have_evicted_op(&self, _: &VersionSet, dated: TimestampedOp) -> bool {
+        self.may_have_evicted_increment(dated.op, dated.at_ms)
     }
 
     fn context(&self, set: &VersionSet) -> Context {
@@ -155,10 +155,10 @@ impl RecordRules for Counter {
     }
 
     fn expires_at_ms(&self, _: &VersionSet) -> Option<u64> {
-        self.windows().into_keys().next()?.at_ms()
+        self.live_sums_by_window().into_keys().next()?.at_ms()
     }
 
-    fn window_end(&self, dot: Dot) -> Option<WindowEnd> {
+    fn increment_expiry(&self, dot: Dot) -> Option<TtlWindowEnd> {
         self.shards.get(&dot.actor).map(|shard| shard.window_end)
     }
 
@@ -171,15 +171,15 @@ impl RecordRules for Counter {
     }
 
     /// Always true: the replica's version vector may legitimately lack the shards that it has compacted.
-    fn is_confirmed_by(&self, _: &VersionSet, _: &VersionVector) -> bool {
+    fn is_covered_by_ack_vector(&self, _: &VersionSet, _: &VersionVector) -> bool {
         true
     }
 
-    fn compaction(&self) -> RecordCompaction<'_> {
+    fn compaction_kind(&self) -> RecordCompaction<'_> {
         RecordCompaction::CompactCounter(self)
     }
 
-    fn may_have_dropped_nodes(&self) -> bool {
+    fn vector_may_omit_nodes(&self) -> bool {
         self.base.upto_ms > 0
     }
 }
@@ -187,7 +187,7 @@ impl RecordRules for Counter {
 impl VersionSet {
     /// Makes the state of a key in a counter bucket.
     #[must_use]
-    pub fn of_counter(counter: Counter) -> Self {
+    pub fn from_counter(counter: Counter) -> Self {
         // The compacted base gets its own version vector entry, under a UUID that no node has. The vector is
         // thus never empty, and a compacted state does not look older than one that still has the shards.
         let round = counter.base.round;
@@ -203,7 +203,7 @@ impl VersionSet {
             let n = shard.current.n;
             state.vector.insert(Dot { actor, n });
         }
-        let last_end = counter.windows().into_keys().next_back();
+        let last_end = counter.live_sums_by_window().into_keys().next_back();
         let version = Sibling {
             value: counter.value().map(|value| value.to_string().into()),
             op: OpId {
@@ -213,7 +213,7 @@ impl VersionSet {
             request_hash: 0,
             renewed_at_ms: 0,
             written_at_ms: counter.modified_ms(),
-            expires_at_ms: last_end.and_then(WindowEnd::at_ms),
+            expires_at_ms: last_end.and_then(TtlWindowEnd::at_ms),
             content_type: None,
         };
         let n = counter.hash();
@@ -240,7 +240,7 @@ impl VersionSet {
         change(&mut counter);
         let is_changed = self.counter() != Some(&counter);
         if is_changed {
-            *self = Self::of_counter(counter);
+            *self = Self::from_counter(counter);
         }
         is_changed
     }
@@ -251,11 +251,11 @@ impl VersionSet {
             return None;
         };
         let is_bare = self.vector.is_empty() && self.recent_ops == RecentOps::default();
-        is_bare.then(|| Self::of_counter(*counter))
+        is_bare.then(|| Self::from_counter(*counter))
     }
 
     /// Creates an empty shard for a new actor, which uses up the actor's first dot.
-    pub(super) fn open_shard(&mut self, actor: Actor) {
+    pub(super) fn create_empty_shard(&mut self, actor: Actor) {
         self.change_counter(|counter| _ = counter.next_dot(actor));
     }
 

@@ -7,7 +7,7 @@
 //! | module | has |
 //! |---|---|
 //! | `state` | the tree of fields, and its merge |
-//! | `view` | what a reader sees: the JSON text, the conflicts, the expiry |
+//! | `resolved_view` | what a reader sees: the JSON text, the conflicts, the expiry |
 //! | `write`, `edit` | what a write does to the record, and to its fields |
 //! | `delta` | what a write sends to the other replicas |
 //! | `field_hashes` | what a context remembers of the fields |
@@ -15,10 +15,10 @@
 mod delta;
 pub(crate) mod edit;
 pub(crate) mod field_hashes;
+pub(crate) mod resolved_view;
 pub(crate) mod state;
 #[cfg(test)]
 mod tests;
-pub(crate) mod view;
 pub(crate) mod write;
 
 use std::{mem, sync::Arc};
@@ -28,27 +28,27 @@ use quorate_wire::{BucketInfo, ErrorBody, UpdateKind, WriteBasis, WriteRequest};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use self::{
-    edit::{Edit, EditKind, OVERSIZE_FIELDS_MAX},
-    state::{Content, Field, RequestTag, SeenWrites},
-    view::{DocumentSize, View},
+    edit::{Edit, EditKind, MERGED_DOCUMENT_FIELDS_MAX},
+    resolved_view::{DocumentSize, View},
+    state::{Field, FieldContent, RequestTag, SeenWrites},
 };
 pub use self::{field_hashes::FieldHashes, state::Document};
-use super::conflicts::ConflictList;
+use super::conflict_list::ConflictList;
 use super::interface::{
-    BucketRules, PreReadRule, Protocol, RecordRules, RetryHandling, TtlStart, WriteEffect,
-    WriteRules, unsupported_update,
+    BucketRules, PreReadRule, RecordRules, ReplicationProtocol, RetryHandling, TtlStart,
+    WriteEffect, WriteRules, unsupported_update,
 };
 use crate::model::{
     json::{self, FIELDS_MAX, Json, Object},
     versions::{
-        context::Context,
+        causal_context::Context,
         dot::{Actor, Dot, OpId},
         version_set::{ModeState, Sibling, VersionSet},
     },
 };
 
 pub(super) const BUCKET_RULES: BucketRules = BucketRules {
-    protocol: Protocol::Eventual(effect_of_request),
+    protocol: ReplicationProtocol::Eventual(effect_of_request),
     retries: RetryHandling::Merged,
     ttl_start: TtlStart::FirstAttempt,
     uses_timestamps: false,
@@ -95,7 +95,7 @@ fn effect_of_request(
                 if lacks_context {
                     FIELDS_MAX
                 } else {
-                    OVERSIZE_FIELDS_MAX
+                    MERGED_DOCUMENT_FIELDS_MAX
                 },
             )?;
             let kind = match (request.blind, lacks_context) {
@@ -135,7 +135,7 @@ fn has_null(patch: &Object) -> bool {
 }
 
 impl RecordRules for Document {
-    fn computes_version(&self) -> bool {
+    fn has_derived_sibling(&self) -> bool {
         true
     }
 
@@ -148,33 +148,36 @@ impl RecordRules for Document {
     fn context(&self, set: &VersionSet) -> Context {
         Context {
             vector: set.vector.clone(),
-            field_hashes: View::of(self).hashes(),
+            field_hashes: View::from_document(self).field_hashes(),
             ..Context::default()
         }
     }
 
-    fn has_dot(&self, _: &VersionSet, test: &dyn Fn(Dot) -> bool) -> bool {
-        self.root.has_entry(|entry| test(entry.origin.dot))
+    fn any_live_dot_matches(&self, _: &VersionSet, test: &dyn Fn(Dot) -> bool) -> bool {
+        self.root.any_entry_matches(|entry| test(entry.origin.dot))
     }
 
     /// Also compares the context's field hashes, because a delete leaves no dot to compare.
     fn is_unchanged_since(&self, set: &VersionSet, context: &Context) -> bool {
-        let is_same =
-            || !set.is_all_tombstones() && context.field_hashes == View::of(self).hashes();
-        !self.has_edit(|dot| !context.vector.covers(dot)) && (context.values_hash == 0 || is_same())
+        let is_same = || {
+            !set.is_all_tombstones()
+                && context.field_hashes == View::from_document(self).field_hashes()
+        };
+        !self.any_edit_dot_matches(|dot| !context.vector.covers(dot))
+            && (context.values_hash == 0 || is_same())
     }
 
     fn conflicts(&self, pointer_bytes_max: usize) -> ConflictList {
-        View::of(self).conflicts(pointer_bytes_max)
+        View::from_document(self).conflicts(pointer_bytes_max)
     }
 
     /// Counts the top-level fields that have appeared or disappeared.
     fn count_changes(&self, before: Option<&VersionSet>, now_ms: u64) -> Option<i64> {
         let live = before.filter(|before| before.live_values(now_ms).next().is_some());
-        let old = live.and_then(VersionSet::document).map(View::of);
+        let old = live.and_then(VersionSet::document).map(View::from_document);
         let mut old = old.into_iter().flat_map(View::top_level_names).peekable();
         let mut count = 0;
-        for name in View::of(self).top_level_names() {
+        for name in View::from_document(self).top_level_names() {
             while old.next_if(|gone| *gone < name).is_some() {
                 count += 1;
             }
@@ -183,8 +186,8 @@ impl RecordRules for Document {
         (count + old.count()).try_into().ok()
     }
 
-    fn decoded_bytes(&self) -> usize {
-        let size = DocumentSize::of(&self.root);
+    fn decoded_memory_bytes(&self) -> usize {
+        let size = DocumentSize::measure(&self.root);
         // Names and values are in memory twice: in the rendered JSON, and in their original buffers.
         (size.fields + 1) * size_of::<Field>() + 2 * size.bytes
     }
@@ -192,14 +195,14 @@ impl RecordRules for Document {
 
 impl Document {
     /// True if some entry's dot passes `test`. Ignores TTL renewals, which do not invalidate contexts.
-    fn has_edit(&self, test: impl Fn(Dot) -> bool) -> bool {
+    fn any_edit_dot_matches(&self, test: impl Fn(Dot) -> bool) -> bool {
         self.root
-            .has_entry(|entry| !entry.is_renewal() && test(entry.origin.dot))
+            .any_entry_matches(|entry| !entry.is_ttl_renewal() && test(entry.origin.dot))
     }
 
     /// Renders the document as the single version that the rest of the node works with.
-    fn version(&self) -> (Dot, Sibling) {
-        let view = View::of(self);
+    fn render_as_sibling(&self) -> (Dot, Sibling) {
+        let view = View::from_document(self);
         let value = view.render();
         let writes = self
             .root
@@ -213,7 +216,7 @@ impl Document {
             },
             // Replicas remove an expired document at different times, so that removal must not change the
             // dot.
-            n: self.hash(|content| value.is_some() && *content == Content::Expired),
+            n: self.hash(|content| value.is_some() && *content == FieldContent::Expired),
         };
         let version = Sibling {
             value,
@@ -237,7 +240,7 @@ impl Document {
     }
 
     /// Hashes all entries. Dot and path determine a value, so of the value only `is_missing` is hashed.
-    fn hash(&self, is_missing: impl Fn(&Content) -> bool) -> u64 {
+    fn hash(&self, is_missing: impl Fn(&FieldContent) -> bool) -> u64 {
         let mut hash = 0;
         self.root.for_each_field(&mut |field| {
             hash = xxh3_64_with_seed(&field.name, hash ^ field.children.len() as u64);
@@ -278,7 +281,7 @@ impl VersionSet {
     }
 
     fn set_document(&mut self, document: Arc<Document>) {
-        self.siblings = vec![document.version()];
+        self.siblings = vec![document.render_as_sibling()];
         self.mode = ModeState::Document(document);
     }
 
@@ -287,7 +290,7 @@ impl VersionSet {
         let version = self
             .document()
             .filter(|_| self.siblings.is_empty())?
-            .version();
+            .render_as_sibling();
         self.siblings = vec![version];
         Some(self)
     }
@@ -300,7 +303,7 @@ impl VersionSet {
         }
         let mut tags: Vec<_> = self
             .superseded_ops()
-            .map(|known| RequestTag::of(known.op, known.request_hash))
+            .map(|known| RequestTag::from_op_and_request(known.op, known.request_hash))
             .collect();
         if let Some(document) = self.document() {
             document
@@ -369,7 +372,7 @@ impl VersionSet {
                 .root
                 .change_entries(&|entries| {
                     for entry in entries {
-                        entry.content = Content::Expired;
+                        entry.content = FieldContent::Expired;
                     }
                 });
             self.set_document(document);

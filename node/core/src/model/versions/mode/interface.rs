@@ -5,30 +5,27 @@ use std::sync::Arc;
 use quorate_wire::{BucketInfo, ErrorBody, ErrorCode, UpdateKind, WriteRequest};
 
 use super::{
-    conflicts::ConflictList,
+    backup_restore::payload::RestorePayload,
+    conflict_list::ConflictList,
     counter::{
         expiry::IncrementArgs,
-        state::{Counter, WindowEnd},
+        state::{Counter, TtlWindowEnd},
     },
     document::edit::Edit,
-    restore::payload::RestorePayload,
 };
 use crate::model::versions::{
-    context::{self, Context},
+    causal_context::{self, Context},
     dot::{Dot, OpId, short_hash},
+    last_op_per_writer::TimestampedOp,
     version_set::{Delta, Sibling, VersionSet},
     version_vector::VersionVector,
-    writer_table::DatedOp,
 };
 
 /// The bucket-wide properties of a mode.
 #[derive(Debug)]
-#[expect(
-    clippy::struct_excessive_bools,
-    reason = "the flags are independent"
-)]
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub(crate) struct BucketRules {
-    pub(crate) protocol: Protocol,
+    pub(crate) protocol: ReplicationProtocol,
     pub(crate) retries: RetryHandling,
     pub(crate) ttl_start: TtlStart,
     /// True if each write gets a timestamp from the hybrid clock.
@@ -46,19 +43,19 @@ pub(crate) struct BucketRules {
 impl BucketRules {
     /// True if every change to a key goes through Paxos, including expiry and repair.
     pub(crate) const fn uses_consensus(&self) -> bool {
-        matches!(self.protocol, Protocol::Consensus)
+        matches!(self.protocol, ReplicationProtocol::Consensus)
     }
 
     /// True if users choose R and W, which count in each site. Otherwise every request needs a majority of
     /// the owners in all sites.
     pub(crate) const fn has_tunable_quorums(&self) -> bool {
-        matches!(self.protocol, Protocol::Eventual(_))
+        matches!(self.protocol, ReplicationProtocol::Eventual(_))
     }
 }
 
 /// The replication protocol of a bucket mode.
 #[derive(Debug)]
-pub(crate) enum Protocol {
+pub(crate) enum ReplicationProtocol {
     /// One replica applies a write, and the others merge its state, as in Dynamo.
     Eventual(WriteEffectFn),
     /// A majority agrees on each state, by Paxos.
@@ -116,10 +113,7 @@ pub(crate) enum WriteEffect {
 
 /// The rules that a coordinator must follow for one kind of [`WriteEffect`].
 #[derive(Clone, Copy, Debug)]
-#[expect(
-    clippy::struct_excessive_bools,
-    reason = "the flags are independent"
-)]
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub(crate) struct WriteRules {
     pub(crate) pre_read: PreReadRule,
     /// True if a node that does not know the cluster's time must reject the write.
@@ -180,24 +174,24 @@ pub(crate) enum RecordCompaction<'a> {
 pub(crate) trait RecordRules {
     /// True if the version is computed from the mode's state. It is then not stored, and the record is never
     /// sent without its value.
-    fn computes_version(&self) -> bool {
+    fn has_derived_sibling(&self) -> bool {
         false
     }
 
     /// True if the version vector is computed too. It may then shrink, and the record is never sent as a
     /// delta.
-    fn computes_vector(&self) -> bool {
+    fn has_derived_version_vector(&self) -> bool {
         false
     }
 
     /// True if the dot of some write that is not superseded passes the test.
-    fn has_dot(&self, set: &VersionSet, test: &dyn Fn(Dot) -> bool) -> bool {
+    fn any_live_dot_matches(&self, set: &VersionSet, test: &dyn Fn(Dot) -> bool) -> bool {
         set.siblings().any(|(dot, _)| test(dot))
     }
 
     /// True if no put or delete has changed the key since `context` was read.
     fn is_unchanged_since(&self, set: &VersionSet, context: &Context) -> bool {
-        !self.has_dot(set, &|dot| !context.vector.covers(dot))
+        !self.any_live_dot_matches(set, &|dot| !context.vector.covers(dot))
     }
 
     fn conflicts(&self, pointer_bytes_max: usize) -> ConflictList {
@@ -210,7 +204,7 @@ pub(crate) trait RecordRules {
     }
 
     /// Estimates the memory of the mode's state, in bytes, if that is much more than its encoding.
-    fn decoded_bytes(&self) -> usize {
+    fn decoded_memory_bytes(&self) -> usize {
         0
     }
 
@@ -223,7 +217,7 @@ pub(crate) trait RecordRules {
             .map(|known| known.request_hash)
     }
 
-    fn may_have_evicted_op(&self, set: &VersionSet, op: DatedOp) -> bool {
+    fn may_have_evicted_op(&self, set: &VersionSet, op: TimestampedOp) -> bool {
         set.recent_ops.may_have_evicted(op)
     }
 
@@ -238,7 +232,7 @@ pub(crate) trait RecordRules {
 
     /// Hashes a visible value. Long polls compare these hashes to detect a change.
     fn value_hash(&self, dot: Dot, sibling: &Sibling) -> u32 {
-        context::short_hash(
+        causal_context::short_hash(
             &dot.actor.uuid.get().to_le_bytes(),
             dot.actor.epoch.rotate_left(32) ^ dot.n ^ sibling.renewed_at_ms.rotate_left(16),
         )
@@ -259,7 +253,7 @@ pub(crate) trait RecordRules {
     }
 
     /// Returns when the increment with this dot expires. `None` for modes other than counters.
-    fn window_end(&self, _dot: Dot) -> Option<WindowEnd> {
+    fn increment_expiry(&self, _dot: Dot) -> Option<TtlWindowEnd> {
         None
     }
 
@@ -274,10 +268,12 @@ pub(crate) trait RecordRules {
 
     fn has_all_versions_of(&self, set: &VersionSet, other: &VersionSet) -> bool {
         set.vector.dominates(&other.vector)
-            && other.siblings().all(|(dot, _)| set.position(dot).is_some())
+            && other
+                .siblings()
+                .all(|(dot, _)| set.index_of_dot(dot).is_some())
     }
 
-    fn is_confirmed_by(&self, set: &VersionSet, merged: &VersionVector) -> bool {
+    fn is_covered_by_ack_vector(&self, set: &VersionSet, merged: &VersionVector) -> bool {
         merged.dominates(&set.vector)
     }
 
@@ -286,19 +282,19 @@ pub(crate) trait RecordRules {
         None
     }
 
-    fn compaction(&self) -> RecordCompaction<'_> {
+    fn compaction_kind(&self) -> RecordCompaction<'_> {
         RecordCompaction::PruneVector
     }
 
     /// True if compaction may have dropped all actors of some node from the version vector.
-    fn may_have_dropped_nodes(&self) -> bool {
+    fn vector_may_omit_nodes(&self) -> bool {
         false
     }
 }
 
 /// Returns an `invalid_argument` error whose message is the bucket's name followed by `why`.
 pub(crate) fn bucket_error(bucket: &BucketInfo, why: &str) -> ErrorBody {
-    invalid(format!("bucket {:?} {why}", bucket.name))
+    invalid_argument_error(format!("bucket {:?} {why}", bucket.name))
 }
 
 /// Returns the error for a kind of update that the bucket's mode does not support.
@@ -320,15 +316,15 @@ pub(super) fn unsupported_update(bucket: &BucketInfo, update: UpdateKind) -> Err
 }
 
 /// Parses the decimal operand of an increment.
-pub(super) fn parse_amount(request: &WriteRequest) -> Result<i64, ErrorBody> {
+pub(super) fn parse_increment_amount(request: &WriteRequest) -> Result<i64, ErrorBody> {
     let text = request
         .value
         .as_deref()
         .and_then(|value| str::from_utf8(value).ok());
     let amount = text.and_then(|text| text.parse().ok());
-    amount.ok_or_else(|| invalid("increment needs a 64-bit integer"))
+    amount.ok_or_else(|| invalid_argument_error("increment needs a 64-bit integer"))
 }
 
-pub(super) fn invalid(message: impl Into<String>) -> ErrorBody {
+pub(super) fn invalid_argument_error(message: impl Into<String>) -> ErrorBody {
     ErrorBody::new(ErrorCode::InvalidArgument, message)
 }

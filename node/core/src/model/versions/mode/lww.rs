@@ -10,19 +10,19 @@ use std::{cmp::Ordering, mem};
 use quorate_wire::{BucketInfo, ErrorBody, UpdateKind, WriteRequest};
 
 use super::interface::{
-    BucketRules, PreReadRule, Protocol, RecordRules, RetryHandling, TtlStart, WriteEffect,
-    WriteRules, bucket_error, unsupported_update,
+    BucketRules, PreReadRule, RecordRules, ReplicationProtocol, RetryHandling, TtlStart,
+    WriteEffect, WriteRules, bucket_error, unsupported_update,
 };
 use crate::model::versions::{
     dot::Dot,
-    dot_allocation::{ApplyOutcome, DotAllocator, VersionWrite, coordinate},
-    timestamp::HlcTimestamp,
-    version_set::{EqualDotsDiffer, ModeState, Sibling, SupersededOps, VersionSet, superseded_op},
+    dot_allocation::{ApplyOutcome, DotAllocator, VersionWrite, apply_client_write},
+    hlc_timestamp::HlcTimestamp,
+    version_set::{DotCollision, ModeState, Sibling, SupersededOps, VersionSet, superseded_op},
     write_checks::{Rejection, WriteChecks},
 };
 
 pub(super) const BUCKET_RULES: BucketRules = BucketRules {
-    protocol: Protocol::Eventual(effect_of_request),
+    protocol: ReplicationProtocol::Eventual(effect_of_request),
     retries: RetryHandling::Merged,
     ttl_start: TtlStart::FirstAttempt,
     uses_timestamps: true,
@@ -66,17 +66,17 @@ pub(crate) fn put(
     local: Option<&VersionSet>,
     allocator: &mut DotAllocator,
     write: VersionWrite,
-    admission: &WriteChecks,
+    checks: &WriteChecks,
 ) -> Result<ApplyOutcome, Rejection> {
-    admission.check(local, &write)?;
-    Ok(coordinate(local, allocator, write))
+    checks.check_disk_and_precondition(local, &write)?;
+    Ok(apply_client_write(local, allocator, write))
 }
 
 impl VersionWrite {
     /// True if reapplying this write is harmless, because its timestamp is no later than its first attempt's.
     pub(in crate::model::versions) fn is_idempotent(&self) -> bool {
         self.timestamp
-            .is_some_and(|at| Some(at.ms()) <= self.sent_ms)
+            .is_some_and(|at| Some(at.unix_ms()) <= self.sent_ms)
     }
 
     /// Returns the last-write-wins timestamp to store for this write; `None` in other modes.
@@ -132,8 +132,8 @@ impl VersionSet {
         self.recent_ops.evict_oldest(self.last_write_ms());
     }
 
-    pub(super) fn merge_lww(&mut self, other: &Self) -> Result<bool, EqualDotsDiffer> {
-        let mut changed = self.merge_causal(other, Self::keep_latest)?;
+    pub(super) fn merge_lww(&mut self, other: &Self) -> Result<bool, DotCollision> {
+        let mut changed = self.merge_vectors_and_op_ids(other, Self::keep_latest)?;
         changed |= self.drop_live_op_from_recent();
         changed |= self.merge_dedup_horizon(other);
         Ok(changed)

@@ -4,7 +4,7 @@
 //! [`VersionSet`] holds the current versions of a key, and a version vector that covers every dot that the
 //! replica has seen. If a replica has seen a version but no longer holds it, a later write has superseded
 //! that version. If it has not seen the version, a merge keeps that version beside its own, as a *sibling*.
-//! `dot_allocation::coordinate` creates versions, and `merge_siblings` merges them. An *operation* is one
+//! `dot_allocation::apply_client_write` creates versions, and `merge_siblings` merges them. An *operation* is one
 //! write of a client, including its retries.
 //!
 //! A write replaces only the versions in its context, so that no value is lost. Clients that write without
@@ -12,7 +12,7 @@
 //! have no value to lose, so the coordinator drops them whenever it creates a version. The version vector
 //! still covers them, so a merge drops them on the other replicas too.
 
-pub(crate) mod renewal;
+pub(crate) mod ttl_renewal;
 
 use std::cmp::Reverse;
 
@@ -20,13 +20,14 @@ use bytes::Bytes;
 use quorate_wire::{BucketInfo, ErrorBody, UpdateKind, WriteBasis, WriteRequest};
 
 use super::interface::{
-    BucketRules, Protocol, RecordRules, RetryHandling, TtlStart, WriteEffect, unsupported_update,
+    BucketRules, RecordRules, ReplicationProtocol, RetryHandling, TtlStart, WriteEffect,
+    unsupported_update,
 };
 use crate::model::versions::{
-    context::Context,
+    causal_context::Context,
     dot::{Dot, OpId},
-    dot_allocation::{ApplyOutcome, DotAllocator, VersionWrite, coordinate},
-    version_set::{EqualDotsDiffer, ModeState, Sibling, SupersededOps, VersionSet, superseded_op},
+    dot_allocation::{ApplyOutcome, DotAllocator, VersionWrite, apply_client_write},
+    version_set::{DotCollision, ModeState, Sibling, SupersededOps, VersionSet, superseded_op},
     write_checks::{Rejection, WriteChecks},
 };
 
@@ -42,7 +43,7 @@ impl VersionSet {
         let mut new = Vec::new();
         let mut expired = false;
         for (dot, their) in &other.siblings {
-            match self.position(*dot) {
+            match self.index_of_dot(*dot) {
                 Some(at)
                     if their.is_expiry_tombstone()
                         && their.expiry_rank() == self.siblings[at].1.expiry_rank() =>
@@ -58,7 +59,7 @@ impl VersionSet {
         }
         let before = self.siblings.len();
         self.siblings.retain(|(dot, ours)| {
-            let stays = other.position(*dot).is_some() || !other.has_superseded(*dot, ours.op);
+            let stays = other.index_of_dot(*dot).is_some() || !other.has_superseded(*dot, ours.op);
             if !stays {
                 superseded.push(superseded_op(ours, ours.written_at_ms));
             }
@@ -84,8 +85,8 @@ impl VersionSet {
         self.vector.covers(dot) || self.recent_ops.contains(op.hash())
     }
 
-    pub(super) fn merge_siblings(&mut self, other: &Self) -> Result<bool, EqualDotsDiffer> {
-        let mut changed = self.merge_causal(other, Self::keep_concurrent)?;
+    pub(super) fn merge_siblings(&mut self, other: &Self) -> Result<bool, DotCollision> {
+        let mut changed = self.merge_vectors_and_op_ids(other, Self::keep_concurrent)?;
         changed |= self.merge_dedup_horizon(other);
         Ok(changed)
     }
@@ -114,16 +115,18 @@ impl VersionSet {
         now_ms: u64,
     ) -> bool {
         let Context {
-            vector,
-            seen_ops: seen,
-            ..
+            vector, seen_ops, ..
         } = context;
         let is_new = self.find_op(op) == Some(0)
             && self.mode == ModeState::Siblings
-            && seen.iter().any(|op| !self.recent_ops.contains(op.hash()))
+            && seen_ops
+                .iter()
+                .any(|op| !self.recent_ops.contains(op.hash()))
             && self.vector.dominates(vector)
             && self.siblings().all(|(dot, _)| !vector.covers(dot))
-            && self.siblings().any(|(_, live)| !seen.contains(&live.op));
+            && self
+                .siblings()
+                .any(|(_, live)| !seen_ops.contains(&live.op));
         if is_new {
             self.discard_seen_versions(context, issued_ms, now_ms);
         }
@@ -195,7 +198,7 @@ impl VersionSet {
             let (_, this) = &later[0];
             let duplicate = earlier
                 .iter()
-                .any(|(_, other)| other.op == this.op && is_duplicate(other, this));
+                .any(|(_, other)| other.op == this.op && is_retry_duplicate(other, this));
             if duplicate {
                 siblings.remove(index);
             } else {
@@ -206,14 +209,14 @@ impl VersionSet {
 }
 
 /// True if two versions with the same operation id are duplicates from a retry, not from a reused id.
-fn is_duplicate(one: &Sibling, other: &Sibling) -> bool {
+fn is_retry_duplicate(one: &Sibling, other: &Sibling) -> bool {
     let expired = one.is_expiry_tombstone() || other.is_expiry_tombstone();
     let is_equal = one.value == other.value && one.content_type == other.content_type;
     is_equal || (expired && one.request_hash == other.request_hash)
 }
 
 pub(super) const BUCKET_RULES: BucketRules = BucketRules {
-    protocol: Protocol::Eventual(effect_of_request),
+    protocol: ReplicationProtocol::Eventual(effect_of_request),
     retries: RetryHandling::Merged,
     ttl_start: TtlStart::FirstAttempt,
     uses_timestamps: false,
@@ -259,15 +262,15 @@ pub(crate) fn put(
     local: Option<&VersionSet>,
     allocator: &mut DotAllocator,
     write: VersionWrite,
-    admission: &WriteChecks,
+    checks: &WriteChecks,
 ) -> Result<ApplyOutcome, Rejection> {
     // A set member's adds count as one sibling, except against empty puts, which could otherwise pile up.
     let is_empty = write.value.as_ref().is_some_and(Bytes::is_empty);
     let members_max = if is_empty { usize::MAX } else { 1 };
-    admission.check_with_growth(local, &write, |local| {
-        check_siblings(local, &write, admission, members_max)
+    checks.check_with_growth_limit(local, &write, |local| {
+        check_sibling_limits(local, &write, checks, members_max)
     })?;
-    Ok(apply_checked_write(local, allocator, write, admission))
+    Ok(apply_checked_write(local, allocator, write, checks))
 }
 
 /// Adds the version of a write that has passed its checks, and drops the dead versions.
@@ -275,23 +278,23 @@ pub(super) fn apply_checked_write(
     local: Option<&VersionSet>,
     allocator: &mut DotAllocator,
     write: VersionWrite,
-    admission: &WriteChecks,
+    checks: &WriteChecks,
 ) -> ApplyOutcome {
     let limits = ExpiredValueLimits {
-        count: admission.siblings_max,
-        bytes: admission.siblings_bytes_max,
+        count: checks.siblings_max,
+        bytes: checks.siblings_bytes_max,
     };
     let pruned = local.and_then(|local| local.without_dead_versions(write.now_ms, limits));
-    coordinate(pruned.as_ref().or(local), allocator, write)
+    apply_client_write(pruned.as_ref().or(local), allocator, write)
 }
 
 /// Rejects a value that would create too many siblings, or too large ones. Only live versions
 /// count. A write that replaces at least as much as it adds always passes.
 /// At most `members_max` of the empty values (set adds) that the write does not replace are counted.
-pub(super) fn check_siblings(
+pub(super) fn check_sibling_limits(
     local: &VersionSet,
     write: &VersionWrite,
-    admission: &WriteChecks,
+    checks: &WriteChecks,
     members_max: usize,
 ) -> Result<(), Rejection> {
     let Some(bytes) = write.value.as_ref().map(Bytes::len) else {
@@ -315,15 +318,15 @@ pub(super) fn check_siblings(
             replaced_bytes += size;
         }
     }
-    if count >= admission.siblings_max && replaced == 0 {
+    if count >= checks.siblings_max && replaced == 0 {
         return Err(Rejection::TooManySiblings(count));
     }
     let left = live_bytes - replaced_bytes;
-    if replaced < count && left + bytes > admission.siblings_bytes_max && bytes > replaced_bytes {
+    if replaced < count && left + bytes > checks.siblings_bytes_max && bytes > replaced_bytes {
         return Err(Rejection::SiblingsTooLarge {
             held: left,
             bytes,
-            bytes_max: admission.siblings_bytes_max,
+            bytes_max: checks.siblings_bytes_max,
         });
     }
     Ok(())

@@ -5,7 +5,7 @@
 //! has the result accepted by a majority. A [`Ballot`] names one proposal forever, and the state
 //! with the greatest ballot is the newest.
 //!
-//! [`apply`] applies operations to a state. `replica::strong` promises and accepts, and `serve::strong`
+//! [`apply`] applies operations to a state. `replica::strong_paxos` promises and accepts, and `serve::strong`
 //! proposes and reads.
 
 pub mod apply;
@@ -21,22 +21,22 @@ pub use self::state::{
     StrongState,
 };
 use super::interface::{
-    BucketRules, Protocol, RecordRules, RetryHandling, TtlStart, bucket_error, invalid,
-    parse_amount,
+    BucketRules, RecordRules, ReplicationProtocol, RetryHandling, TtlStart, bucket_error,
+    invalid_argument_error, parse_increment_amount,
 };
 use crate::model::{
     json,
     versions::{
-        context::Context,
+        causal_context::Context,
         dot::{Dot, OpId},
-        timestamp::HlcTimestamp,
+        hlc_timestamp::HlcTimestamp,
         version_set::{Delta, ModeState, RecentOps, Sibling, VersionSet},
         version_vector::VersionVector,
     },
 };
 
 pub(super) const BUCKET_RULES: BucketRules = BucketRules {
-    protocol: Protocol::Consensus,
+    protocol: ReplicationProtocol::Consensus,
     retries: RetryHandling::NeverApplied,
     ttl_start: TtlStart::Proposal,
     uses_timestamps: false,
@@ -55,11 +55,11 @@ pub(crate) fn update_of_request(
     Ok(match request.update {
         UpdateKind::Set => apply::Update::Set(value),
         // A set add appends nothing, which creates a missing item and leaves an existing value unchanged.
-        UpdateKind::Append | UpdateKind::Add => {
-            apply::Update::Append(value.ok_or_else(|| invalid("append needs a value"))?)
-        }
+        UpdateKind::Append | UpdateKind::Add => apply::Update::Append(
+            value.ok_or_else(|| invalid_argument_error("append needs a value"))?,
+        ),
         UpdateKind::Patch => {
-            let patch = value.ok_or_else(|| invalid("a patch needs a value"))?;
+            let patch = value.ok_or_else(|| invalid_argument_error("a patch needs a value"))?;
             let (size, size_max) = (patch.len(), bucket.value_bytes_max as usize);
             if size > size_max {
                 let why = format!("accepts at most {size_max} bytes, not {size}");
@@ -68,7 +68,7 @@ pub(crate) fn update_of_request(
             apply::Update::Patch(Arc::new(json::parse(&patch)?))
         }
         UpdateKind::Renew => apply::Update::Renew,
-        UpdateKind::Increment => apply::Update::Increment(parse_amount(request)?),
+        UpdateKind::Increment => apply::Update::Increment(parse_increment_amount(request)?),
         UpdateKind::Read => apply::Update::Read,
         UpdateKind::Expire => apply::Update::Expire(request.if_version.unwrap_or_default()),
     })
@@ -101,7 +101,11 @@ pub(crate) fn condition_of_request(
         (Condition::None | Condition::IfMatch, Some(0), None) => apply::Condition::NeverWritten,
         (Condition::None | Condition::IfMatch, Some(version), None)
         | (Condition::None, None, Some(version)) => apply::Condition::Version(version),
-        _ => return Err(invalid("a write can have only one condition")),
+        _ => {
+            return Err(invalid_argument_error(
+                "a write can have only one condition",
+            ));
+        }
     })
 }
 
@@ -111,7 +115,7 @@ impl RecordRules for StrongState {
     }
 
     /// Always true: a replica with a higher ballot has only that ballot in its version vector.
-    fn is_confirmed_by(&self, _: &VersionSet, _: &VersionVector) -> bool {
+    fn is_covered_by_ack_vector(&self, _: &VersionSet, _: &VersionVector) -> bool {
         true
     }
 
@@ -152,7 +156,7 @@ impl StrongState {
     /// Rebuilds the full state from this delta. False unless `local` is exactly the proposal's base state.
     pub(super) fn rebuild_from_delta(&mut self, base: &VersionVector, local: &VersionSet) -> bool {
         // The version vector of a strong state is the dot of its ballot, and one ballot names one state.
-        let Some(before) = local.strong().filter(|_| local.vector == *base) else {
+        let Some(before) = local.strong_state().filter(|_| local.vector == *base) else {
             return false;
         };
         let proposed = mem::replace(&mut self.ops, before.ops.clone());
@@ -164,7 +168,7 @@ impl StrongState {
 
 impl VersionSet {
     /// Makes the state of a strong key that was proposed under `ballot`.
-    pub(crate) fn of_strong(ballot: Ballot, sibling: Sibling, state: StrongState) -> Self {
+    pub(crate) fn from_strong_state(ballot: Ballot, sibling: Sibling, state: StrongState) -> Self {
         let dot = Dot {
             actor: ballot.round.actor,
             n: ballot.n,
@@ -190,7 +194,7 @@ impl VersionSet {
     /// Returns a strong key's version number and operations. Returns `None` for other modes, and for
     /// absent keys.
     #[must_use]
-    pub fn strong(&self) -> Option<&StrongState> {
+    pub fn strong_state(&self) -> Option<&StrongState> {
         let ModeState::Strong { state, .. } = &self.mode else {
             return None;
         };
@@ -199,21 +203,21 @@ impl VersionSet {
 
     /// Returns the version number that clients compare, if the key has one.
     pub(crate) fn version_number(&self) -> Option<u64> {
-        self.strong().map(|strong| strong.version)
+        self.strong_state().map(|strong| strong.version)
     }
 
     /// Returns the Paxos ballot under which this state was proposed; `None` unless the key is strong.
     #[must_use]
     pub fn ballot(&self) -> Option<Ballot> {
         let ModeState::Strong {
-            round: timestamp, ..
+            round: sequence, ..
         } = self.mode
         else {
             return None;
         };
         let (dot, _) = self.siblings().next()?;
         let round = Round {
-            sequence: timestamp,
+            sequence,
             actor: dot.actor,
         };
         Some(Ballot { round, n: dot.n })

@@ -3,9 +3,9 @@
 
 use proptest::prelude::*;
 
-use super::sample;
+use super::fixtures;
 use crate::{
-    model::versions::{BadContext, Context, ContextKey, OpId, SEEN_OPS_MAX},
+    model::versions::{BadContext, Context, ContextMacKey, OpId, SEEN_OPS_MAX},
     storage::{BucketId, RecordKey},
 };
 use bytes::Bytes;
@@ -18,14 +18,14 @@ fn key_in(bucket: u64, key: &[u8]) -> RecordKey {
     RecordKey::new(0, BucketId(bucket), Bytes::copy_from_slice(key))
 }
 
-fn secret() -> ContextKey {
-    ContextKey::new([42; 32])
+fn secret() -> ContextMacKey {
+    ContextMacKey::new([42; 32])
 }
 
 fn context() -> impl Strategy<Value = Context> {
     let op = (0..3_u64, any::<u128>()).prop_map(|(principal, id)| OpId { principal, id });
     let seen = prop::collection::vec(op, 0..6);
-    (sample::version_vector(), seen).prop_map(|(vector, seen)| Context::new(vector, seen))
+    (fixtures::version_vector(), seen).prop_map(|(vector, seen)| Context::new(vector, seen))
 }
 
 #[test]
@@ -35,8 +35,8 @@ fn context_key_debug_output_hides_secret() {
 
 #[test]
 fn context_matches_golden_bytes() {
-    let state = sample::put(None, &mut sample::dot_allocator(1), 1, &[], Some("one"));
-    let token = secret().seal(CLUSTER, &KEY, &state.context());
+    let state = fixtures::put(None, &mut fixtures::dot_allocator(1), 1, &[], Some("one"));
+    let token = secret().encode_with_mac(CLUSTER, &KEY, &state.context());
     let hex = token.iter().map(|byte| format!("{byte:02x}"));
     let golden = include_str!("../../../../../../tests/fixtures/formats/context.hex");
     assert_eq!(hex.collect::<String>(), golden.trim_end());
@@ -44,16 +44,18 @@ fn context_matches_golden_bytes() {
 
 #[test]
 fn context_caps_op_ids() {
-    let seen = (0..1_000).map(sample::op).collect();
+    let seen = (0..1_000).map(fixtures::op).collect();
     let context = Context::new(crate::model::versions::VersionVector::new(), seen);
     assert_eq!(context.seen_ops.len(), SEEN_OPS_MAX);
 }
 
 #[test]
 fn context_with_unknown_format_reports_version() {
-    let mut token = secret().seal(CLUSTER, &KEY, &Context::default()).to_vec();
+    let mut token = secret()
+        .encode_with_mac(CLUSTER, &KEY, &Context::default())
+        .to_vec();
     token[0] = 3;
-    let rejected = secret().open(CLUSTER, &KEY, &token);
+    let rejected = secret().verify_and_decode(CLUSTER, &KEY, &token);
     assert_eq!(rejected, Err(BadContext::UnknownFormat(3)));
 }
 
@@ -63,8 +65,8 @@ proptest! {
         context in context(),
         key in prop::collection::vec(any::<u8>(), 0..40),
     ) {
-        let token = secret().seal(CLUSTER, &key_in(BUCKET, &key), &context);
-        prop_assert_eq!(secret().open(CLUSTER, &key_in(BUCKET, &key), &token), Ok(context));
+        let token = secret().encode_with_mac(CLUSTER, &key_in(BUCKET, &key), &context);
+        prop_assert_eq!(secret().verify_and_decode(CLUSTER, &key_in(BUCKET, &key), &token), Ok(context));
     }
 
     #[test]
@@ -75,15 +77,15 @@ proptest! {
         offset in 1..100_u64,
     ) {
         prop_assume!(key != other);
-        let token = secret().seal(CLUSTER, &key_in(BUCKET, &key), &context);
+        let token = secret().encode_with_mac(CLUSTER, &key_in(BUCKET, &key), &context);
         let elsewhere = u128::from(offset);
-        let open = |cluster, bucket, key: &[u8]| secret().open(cluster, &key_in(bucket, key), &token);
+        let open = |cluster, bucket, key: &[u8]| secret().verify_and_decode(cluster, &key_in(bucket, key), &token);
         prop_assert_eq!(open(CLUSTER, BUCKET, &other), Err(BadContext::OtherKey));
         prop_assert_eq!(open(CLUSTER, BUCKET + offset, &key), Err(BadContext::NotAuthentic));
         prop_assert_eq!(open(CLUSTER + elsewhere, BUCKET, &key), Err(BadContext::NotAuthentic));
-        let forger = ContextKey::new([43; 32]);
-        let forged = forger.seal(CLUSTER, &key_in(BUCKET, &key), &context);
-        let rejected = secret().open(CLUSTER, &key_in(BUCKET, &key), &forged);
+        let forger = ContextMacKey::new([43; 32]);
+        let forged = forger.encode_with_mac(CLUSTER, &key_in(BUCKET, &key), &context);
+        let rejected = secret().verify_and_decode(CLUSTER, &key_in(BUCKET, &key), &forged);
         prop_assert_eq!(rejected, Err(BadContext::NotAuthentic));
     }
 
@@ -93,9 +95,9 @@ proptest! {
         at: prop::sample::Index,
         bit in 0..8_u8,
     ) {
-        let token = secret().seal(CLUSTER, &KEY, &context);
+        let token = secret().encode_with_mac(CLUSTER, &KEY, &context);
         let index = at.index(token.len());
-        let rejected = |token: &[u8]| secret().open(CLUSTER, &KEY, token).is_err();
+        let rejected = |token: &[u8]| secret().verify_and_decode(CLUSTER, &KEY, token).is_err();
         prop_assert!(rejected(&token[..index]));
         let mut edited = token.to_vec();
         edited[index] ^= 1 << bit;
@@ -107,6 +109,6 @@ proptest! {
 
     #[test]
     fn context_of_random_bytes_is_rejected(token in prop::collection::vec(any::<u8>(), 0..200)) {
-        prop_assert!(secret().open(CLUSTER, &KEY, &token).is_err());
+        prop_assert!(secret().verify_and_decode(CLUSTER, &KEY, &token).is_err());
     }
 }

@@ -2,20 +2,20 @@
 
 use proptest::prelude::*;
 
-use super::sample::{NOW_MS, apply_write, dot_allocator, op, put, write};
+use super::fixtures::{NOW_MS, apply_write, dot_allocator, op, put, write};
 use crate::model::versions::{
-    Delta, HlcTimestamp, RetryStatus, VersionSet, receive,
+    Delta, HlcTimestamp, RetryStatus, VersionSet, merge_remote_state,
     strong::{
         Ballot, Round,
-        apply::{Condition, DedupProof, StrongCommand, Update, VersionFloor, apply},
+        apply::{Condition, NotARetryProof, StrongCommand, Update, VersionFloor, apply},
     },
 };
 
 /// Returns `local` after it has merged the delta. None if it lacks the base.
 fn merged(local: Option<&VersionSet>, delta: &Delta) -> Option<VersionSet> {
     let mut state = delta.partial.clone();
-    state.complete_delta(&delta.base, local).then(|| {
-        let received = receive(local, state, &mut dot_allocator(9));
+    state.fill_delta_from_local(&delta.base, local).then(|| {
+        let received = merge_remote_state(local, state, &mut dot_allocator(9));
         received.expect("no dot is reused").version_set
     })
 }
@@ -58,7 +58,7 @@ fn lww_delta_of_losing_retry_keeps_winning_value() {
     let mut a = dot_allocator(1);
     let mut timestamped = |local: Option<&VersionSet>, id, at_ms| {
         let mut write = write(id, Some("value"));
-        write.timestamp = Some(HlcTimestamp::at_ms(at_ms));
+        write.timestamp = Some(HlcTimestamp::from_unix_ms(at_ms));
         write.retry = RetryStatus::Resent;
         apply_write(local, &mut a, write)
     };
@@ -79,7 +79,7 @@ fn increment(id: u128) -> StrongCommand {
         expires_at_ms: None,
         value_bytes_max: 100,
         may_run_elsewhere: false,
-        dedup_proof: DedupProof::StateUnchanged,
+        dedup_proof: NotARetryProof::StateUnchanged,
         sent_ms: 0,
         keeps_expiry: false,
         content_type: None,
@@ -95,7 +95,7 @@ proptest! {
         let mut ids = 0..;
         for (n, count) in (1..).zip(batches) {
             let commands: Vec<_> = ids.by_ref().take(count).map(increment).collect();
-            let ballot = Ballot { round: Round::first(1 << 32), n };
+            let ballot = Ballot { round: Round::lowest_with_sequence(1 << 32), n };
             let before = states.last().expect("there is an initial state");
             let (next, _) = apply(before, ballot, VersionFloor::default(), &commands, NOW_MS);
             let next = next.expect("an increment changes the key");
@@ -105,7 +105,7 @@ proptest! {
                 let mut state = partial.clone();
                 // A proposal that has evicted all older operations is a full state, and needs no base.
                 let fits = local == before || partial == next;
-                prop_assert_eq!(state.complete_delta(&base, Some(local)), fits);
+                prop_assert_eq!(state.fill_delta_from_local(&base, Some(local)), fits);
                 prop_assert!(!fits || state == next);
             }
             states.push(next);

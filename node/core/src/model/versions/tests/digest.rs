@@ -3,8 +3,8 @@
 use proptest::prelude::*;
 
 use super::{
+    fixtures,
     reference_model::{CausalModel, HistoryStep, REPLICAS, faulty_history, retrying_history},
-    sample,
 };
 use crate::model::versions::{HlcTimestamp, VersionSet};
 
@@ -57,11 +57,11 @@ proptest! {
 
 #[test]
 fn digest_merge_of_expired_value_needs_no_full_read() {
-    let mut write = sample::write(1, Some("milk"));
-    write.expires_at_ms = Some(sample::NOW_MS);
-    let whole = sample::apply_write(None, &mut sample::dot_allocator(1), write);
+    let mut write = fixtures::write(1, Some("milk"));
+    write.expires_at_ms = Some(fixtures::NOW_MS);
+    let whole = fixtures::apply_write(None, &mut fixtures::dot_allocator(1), write);
     let mut expired = whole.clone();
-    expired.expire(sample::NOW_MS);
+    expired.expire(fixtures::NOW_MS);
     for (one, other) in [(&whole, &expired), (&expired, &whole)] {
         let merged = one.merged_with_digest(&other.without_values());
         assert_eq!(merged, Ok(Some(expired.clone())));
@@ -70,23 +70,23 @@ fn digest_merge_of_expired_value_needs_no_full_read() {
 
 #[test]
 fn digest_merge_detects_reused_dot() {
-    let one = sample::put(None, &mut sample::dot_allocator(1), 1, &[], Some("milk"));
-    let other = sample::put(None, &mut sample::dot_allocator(1), 1, &[], Some("cream"));
+    let one = fixtures::put(None, &mut fixtures::dot_allocator(1), 1, &[], Some("milk"));
+    let other = fixtures::put(None, &mut fixtures::dot_allocator(1), 1, &[], Some("cream"));
     assert!(one.merged_with_digest(&other.without_values()).is_err());
 }
 
 #[test]
 fn lww_digest_merge_of_winning_retry_needs_full_read() {
-    let mut one = sample::dot_allocator(1);
-    let mut two = sample::dot_allocator(2);
+    let mut one = fixtures::dot_allocator(1);
+    let mut two = fixtures::dot_allocator(2);
     let timestamped = |id, ms| {
-        let mut write = sample::write(id, Some("milk"));
-        write.timestamp = Some(HlcTimestamp::at_ms(ms));
+        let mut write = fixtures::write(id, Some("milk"));
+        write.timestamp = Some(HlcTimestamp::from_unix_ms(ms));
         write
     };
-    let first = sample::apply_write(None, &mut one, timestamped(1, 10));
-    let replaced = sample::apply_write(Some(&first), &mut one, timestamped(2, 20));
-    let again = sample::apply_write(None, &mut two, timestamped(1, 30));
+    let first = fixtures::apply_write(None, &mut one, timestamped(1, 10));
+    let replaced = fixtures::apply_write(Some(&first), &mut one, timestamped(2, 20));
+    let again = fixtures::apply_write(None, &mut two, timestamped(1, 30));
     assert_eq!(
         replaced.merged_with_digest(&again.without_values()),
         Ok(None)

@@ -1,10 +1,10 @@
 //! One short example for each rule of the version set.
 
-use super::sample::{NOW_MS, apply_write, dot_allocator, op, put, uuid, write};
+use super::fixtures::{NOW_MS, apply_write, dot_allocator, op, put, uuid, write};
 use crate::{
     model::versions::{
         Actor, ApplyOutcome, Context, Dot, DotAllocator, NewActorRule, RECENT_MAX, RECENT_MIN,
-        RECENT_WINDOW_MS, ReceiveError, VersionSet, coordinate, receive,
+        RECENT_WINDOW_MS, RemoteMergeError, VersionSet, apply_client_write, merge_remote_state,
     },
     storage::{
         RecordKey,
@@ -95,10 +95,10 @@ fn expired_value_reads_as_tombstone() {
 fn retry_at_same_coordinator_is_applied_once() {
     let mut a = dot_allocator(1);
     let one = put(None, &mut a, 1, &[], Some("one"));
-    let retry = coordinate(Some(&one), &mut a, write(1, Some("one")));
+    let retry = apply_client_write(Some(&one), &mut a, write(1, Some("one")));
     assert_eq!(retry, ApplyOutcome::AlreadyApplied);
     let two = put(Some(&one), &mut a, 2, &[&one], Some("two"));
-    let late = coordinate(Some(&two), &mut a, write(1, Some("one")));
+    let late = apply_client_write(Some(&two), &mut a, write(1, Some("one")));
     assert_eq!(late, ApplyOutcome::AlreadyApplied, "also when superseded");
 }
 
@@ -106,11 +106,11 @@ fn retry_at_same_coordinator_is_applied_once() {
 fn reused_op_id_is_rejected() {
     let mut a = dot_allocator(1);
     let one = put(None, &mut a, 1, &[], Some("one"));
-    let other = coordinate(Some(&one), &mut a, write(1, Some("another")));
+    let other = apply_client_write(Some(&one), &mut a, write(1, Some("another")));
     assert_eq!(other, ApplyOutcome::OpIdReused);
     let mut based = write(1, Some("one"));
     based.context = one.context();
-    let elsewhere = coordinate(None, &mut dot_allocator(2), based);
+    let elsewhere = apply_client_write(None, &mut dot_allocator(2), based);
     assert_eq!(
         elsewhere,
         ApplyOutcome::OpIdReused,
@@ -163,9 +163,12 @@ fn overwrite_keeps_unseen_value_with_same_op_id() {
     let both = merge_of(&one, &other);
     let current = apply_write(Some(&both), &mut a, write);
     assert_eq!(values(&current), ["one", "new"]);
-    let record = Record::of(current);
-    let stored = format::encode(&RecordKey::first(1), &record);
-    assert_eq!(format::decode(&RecordKey::first(1), &stored), Ok(record));
+    let record = Record::from_version_set(current);
+    let stored = format::encode(&RecordKey::token_lower_bound(1), &record);
+    assert_eq!(
+        format::decode(&RecordKey::token_lower_bound(1), &stored),
+        Ok(record)
+    );
 }
 
 #[test]
@@ -176,8 +179,11 @@ fn merge_rejects_different_values_with_same_dot() {
     let mut current = one.clone();
     assert!(current.merge(&two).is_err());
     assert_eq!(current, before);
-    let rejected = receive(Some(&one), two.clone(), &mut dot_allocator(1));
-    assert!(matches!(rejected, Err(ReceiveError::EqualDotsDiffer(_))));
+    let rejected = merge_remote_state(Some(&one), two.clone(), &mut dot_allocator(1));
+    assert!(matches!(
+        rejected,
+        Err(RemoteMergeError::EqualDotsDiffer(_))
+    ));
 }
 
 #[test]
@@ -188,7 +194,8 @@ fn absent_key_lost_writes_or_restart_start_new_actor() {
     let rule = |local: Option<&VersionSet>, dot_allocator: &mut DotAllocator, seen: &VersionSet| {
         let mut next = write(9, Some("nine"));
         next.context = seen.context();
-        let ApplyOutcome::NewVersion { rule, dot, .. } = coordinate(local, dot_allocator, next)
+        let ApplyOutcome::NewVersion { rule, dot, .. } =
+            apply_client_write(local, dot_allocator, next)
         else {
             panic!("the write was not given a dot");
         };
@@ -213,7 +220,7 @@ fn absent_key_lost_writes_or_restart_start_new_actor() {
 fn receiving_own_lost_write_starts_new_actor() {
     let mut a = dot_allocator(1);
     let one = put(None, &mut a, 1, &[], Some("one"));
-    let received = receive(None, one.clone(), &mut a).expect("nothing conflicts");
+    let received = merge_remote_state(None, one.clone(), &mut a).expect("nothing conflicts");
     assert!(received.took_new_actor && received.changed);
     let actor = Actor {
         uuid: uuid(1),
@@ -223,20 +230,20 @@ fn receiving_own_lost_write_starts_new_actor() {
     assert_eq!(received.version_set.siblings().len(), 1);
     let next = put(Some(&received.version_set), &mut a, 2, &[], Some("two"));
     assert!(next.siblings().any(|(dot, _)| dot == Dot { actor, n: 2 }));
-    let again = receive(Some(&next), one.clone(), &mut a).expect("nothing conflicts");
+    let again = merge_remote_state(Some(&next), one.clone(), &mut a).expect("nothing conflicts");
     assert!(!again.took_new_actor && !again.changed);
 }
 
 #[test]
 fn exhausted_epoch_lease_rejects_writes_and_merges() {
     let mut empty = DotAllocator::new(uuid(1), 5, 5);
-    let rejected = coordinate(None, &mut empty, write(1, Some("one")));
+    let rejected = apply_client_write(None, &mut empty, write(1, Some("one")));
     assert_eq!(rejected, ApplyOutcome::LeaseExhausted);
     let own = put(None, &mut dot_allocator(1), 1, &[], Some("one"));
-    let rejected = receive(None, own.clone(), &mut empty);
-    assert!(matches!(rejected, Err(ReceiveError::LeaseExhausted(_))));
-    empty.extend_lease(6);
-    assert!(receive(None, own.clone(), &mut empty).is_ok());
+    let rejected = merge_remote_state(None, own.clone(), &mut empty);
+    assert!(matches!(rejected, Err(RemoteMergeError::LeaseExhausted(_))));
+    empty.extend_reserved_epochs(6);
+    assert!(merge_remote_state(None, own.clone(), &mut empty).is_ok());
 }
 
 /// A key written `times` times, with `pause_ms` milliseconds between the writes.
@@ -306,11 +313,18 @@ fn lagging_replica_converges_to_same_op_id_segment() {
         let before = std::mem::take(&mut current);
         current = apply_write(Some(&before), &mut dot_allocator, next);
         let mut delta = current.delta_since(&before, &named);
-        assert!(delta.partial.complete_delta(&delta.base, Some(&behind)));
+        assert!(
+            delta
+                .partial
+                .fill_delta_from_local(&delta.base, Some(&behind))
+        );
         delta.partial.merge(&behind).expect("no dot is reused");
         behind = delta.partial;
     }
-    assert_eq!(behind.recent_ops().parts(), current.recent_ops().parts());
+    assert_eq!(
+        behind.recent_ops().segment_and_tail(),
+        current.recent_ops().segment_and_tail()
+    );
 }
 
 #[test]
@@ -318,11 +332,11 @@ fn retry_older_than_dedup_horizon_is_rejected() {
     let current = overwritten(200, 1_000);
     let mut old = write(5, Some("v"));
     old.sent_ms = Some(old.written_at_ms + 5_000);
-    let outcome = coordinate(Some(&current), &mut dot_allocator(2), old.clone());
+    let outcome = apply_client_write(Some(&current), &mut dot_allocator(2), old.clone());
     assert_eq!(outcome, ApplyOutcome::TooOld);
     old.op = op(1_000);
     old.sent_ms = Some(old.written_at_ms + 190_000);
-    let outcome = coordinate(Some(&current), &mut dot_allocator(2), old);
+    let outcome = apply_client_write(Some(&current), &mut dot_allocator(2), old);
     assert!(
         matches!(outcome, ApplyOutcome::NewVersion { .. }),
         "a write after the horizon cannot be a forgotten retry"
@@ -368,6 +382,6 @@ fn retry_of_superseded_write_records_replaced_op_ids() {
     let reused = here.context();
     assert!(!here.record_replaced_ops(op(2), &reused, NOW_MS, NOW_MS));
     assert!(here.record_replaced_ops(op(2), &first.context(), NOW_MS, NOW_MS));
-    let late = coordinate(Some(&here), &mut dot_allocator(2), write(1, Some("first")));
+    let late = apply_client_write(Some(&here), &mut dot_allocator(2), write(1, Some("first")));
     assert_eq!(late, ApplyOutcome::AlreadyApplied);
 }

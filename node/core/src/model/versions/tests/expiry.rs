@@ -2,10 +2,10 @@
 
 use proptest::prelude::*;
 
-use super::sample;
+use super::fixtures;
 use crate::model::versions::{DotAllocator, VersionSet};
 
-const EXPIRY_MS: u64 = sample::NOW_MS + 1_000;
+const EXPIRY_MS: u64 = fixtures::NOW_MS + 1_000;
 
 fn put_expiring(
     local: Option<&VersionSet>,
@@ -13,9 +13,9 @@ fn put_expiring(
     id: u128,
     at_ms: u64,
 ) -> VersionSet {
-    let mut write = sample::write(id, Some("milk"));
+    let mut write = fixtures::write(id, Some("milk"));
     write.expires_at_ms = Some(at_ms);
-    sample::apply_write(local, dot_allocator, write)
+    fixtures::apply_write(local, dot_allocator, write)
 }
 
 fn merge_of(a: &VersionSet, b: &VersionSet) -> VersionSet {
@@ -27,7 +27,7 @@ fn merge_of(a: &VersionSet, b: &VersionSet) -> VersionSet {
 
 #[test]
 fn expiry_leaves_tombstone_with_same_dot() {
-    let whole = put_expiring(None, &mut sample::dot_allocator(1), 1, EXPIRY_MS);
+    let whole = put_expiring(None, &mut fixtures::dot_allocator(1), 1, EXPIRY_MS);
     let mut expired = whole.clone();
     assert!(!expired.expire(EXPIRY_MS - 1), "not yet");
     assert!(expired.expire(EXPIRY_MS) && !expired.expire(EXPIRY_MS));
@@ -45,20 +45,20 @@ fn expiry_leaves_tombstone_with_same_dot() {
 
 #[test]
 fn expiry_does_not_resurrect_replaced_value() {
-    let mut dot_allocator = sample::dot_allocator(1);
-    let first = sample::put(None, &mut dot_allocator, 1, &[], Some("eggs"));
-    let mut write = sample::write(2, Some("milk"));
+    let mut dot_allocator = fixtures::dot_allocator(1);
+    let first = fixtures::put(None, &mut dot_allocator, 1, &[], Some("eggs"));
+    let mut write = fixtures::write(2, Some("milk"));
     write.context = first.context();
     write.expires_at_ms = Some(EXPIRY_MS);
-    let mut second = sample::apply_write(Some(&first), &mut dot_allocator, write);
+    let mut second = fixtures::apply_write(Some(&first), &mut dot_allocator, write);
     second.expire(EXPIRY_MS);
     assert_eq!(merge_of(&first, &second).live_values(0).count(), 0);
 }
 
 #[test]
 fn copies_of_retried_write_expire_as_one_version() {
-    let one = put_expiring(None, &mut sample::dot_allocator(1), 1, EXPIRY_MS);
-    let other = put_expiring(None, &mut sample::dot_allocator(2), 1, EXPIRY_MS + 5);
+    let one = put_expiring(None, &mut fixtures::dot_allocator(1), 1, EXPIRY_MS);
+    let other = put_expiring(None, &mut fixtures::dot_allocator(2), 1, EXPIRY_MS + 5);
     let mut both = merge_of(&one, &other);
     both.expire(EXPIRY_MS + 5);
     assert_eq!(both.siblings().len(), 1);
@@ -69,16 +69,16 @@ fn copies_of_retried_write_expire_as_one_version() {
 
 #[test]
 fn expiry_keeps_other_value_with_same_op_id() {
-    let mut one = put_expiring(None, &mut sample::dot_allocator(1), 1, EXPIRY_MS);
-    let other = sample::put(None, &mut sample::dot_allocator(2), 1, &[], Some("cream"));
+    let mut one = put_expiring(None, &mut fixtures::dot_allocator(1), 1, EXPIRY_MS);
+    let other = fixtures::put(None, &mut fixtures::dot_allocator(2), 1, &[], Some("cream"));
     one.expire(EXPIRY_MS);
     assert_eq!(merge_of(&one, &other).live_values(EXPIRY_MS).count(), 1);
 }
 
 #[test]
 fn merge_rejects_value_and_tombstone_with_same_dot() {
-    let one = sample::put(None, &mut sample::dot_allocator(1), 1, &[], Some("milk"));
-    let mut other = sample::put(None, &mut sample::dot_allocator(1), 1, &[], None);
+    let one = fixtures::put(None, &mut fixtures::dot_allocator(1), 1, &[], Some("milk"));
+    let mut other = fixtures::put(None, &mut fixtures::dot_allocator(1), 1, &[], None);
     assert!(other.merge(&one).is_err());
 }
 
@@ -88,7 +88,7 @@ proptest! {
         ends in prop::collection::vec(0..20_u64, 1..6),
         times in prop::array::uniform3(0..25_u64),
     ) {
-        let mut allocators = [sample::dot_allocator(1), sample::dot_allocator(2), sample::dot_allocator(3)];
+        let mut allocators = [fixtures::dot_allocator(1), fixtures::dot_allocator(2), fixtures::dot_allocator(3)];
         let mut states = vec![VersionSet::new(); 3];
         for (id, end) in (1..).zip(ends) {
             let at = usize::try_from(end % 3).expect("a few");
@@ -117,7 +117,7 @@ proptest! {
 
 #[test]
 fn merge_keeps_both_values_on_request_hash_collision() {
-    let one = sample::put(None, &mut sample::dot_allocator(1), 1, &[], Some("milk"));
-    let other = sample::put(None, &mut sample::dot_allocator(2), 1, &[], Some("eggs"));
+    let one = fixtures::put(None, &mut fixtures::dot_allocator(1), 1, &[], Some("milk"));
+    let other = fixtures::put(None, &mut fixtures::dot_allocator(2), 1, &[], Some("eggs"));
     assert_eq!(merge_of(&one, &other).siblings().len(), 2);
 }

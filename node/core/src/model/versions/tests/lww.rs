@@ -7,9 +7,10 @@ use std::collections::BTreeSet;
 
 use proptest::prelude::*;
 
-use super::sample;
+use super::fixtures;
 use crate::model::versions::{
-    Context, Dot, DotAllocator, HlcTimestamp, RetryStatus, VersionSet, coordinate, receive,
+    Context, Dot, DotAllocator, HlcTimestamp, RetryStatus, VersionSet, apply_client_write,
+    merge_remote_state,
 };
 
 const REPLICAS: usize = 3;
@@ -68,7 +69,7 @@ impl LwwModel {
         Self {
             states: vec![None; REPLICAS],
             seen_writes: vec![SeenWrites::new(); REPLICAS],
-            allocators: nodes.map(sample::dot_allocator).collect(),
+            allocators: nodes.map(fixtures::dot_allocator).collect(),
             last_read: (Context::default(), SeenWrites::new()),
             writes: 0,
         }
@@ -99,7 +100,7 @@ impl LwwModel {
                     return;
                 };
                 let local = self.states[to].as_ref();
-                let received = receive(local, incoming, &mut self.allocators[to]);
+                let received = merge_remote_state(local, incoming, &mut self.allocators[to]);
                 self.states[to] = Some(received.expect("no dot is reused").version_set);
                 let seen_writes = self.seen_writes[from].clone();
                 self.seen_writes[to].extend(seen_writes);
@@ -113,11 +114,11 @@ impl LwwModel {
 
     fn put(&mut self, replica: usize, wall_ms: u64, delete: bool) {
         self.writes += 1;
-        let mut write = sample::write(self.writes, (!delete).then_some("value"));
-        write.timestamp = Some(HlcTimestamp::at_ms(wall_ms));
+        let mut write = fixtures::write(self.writes, (!delete).then_some("value"));
+        write.timestamp = Some(HlcTimestamp::from_unix_ms(wall_ms));
         write.context = self.last_read.0.clone();
         let local = self.states[replica].as_ref();
-        let version_set = sample::apply_write(local, &mut self.allocators[replica], write);
+        let version_set = fixtures::apply_write(local, &mut self.allocators[replica], write);
         let (dot, _) = version_set.siblings().next().expect("just written");
         let timestamp = version_set.timestamp().expect("every version has one");
         let read = self.last_read.1.clone();
@@ -152,8 +153,8 @@ fn state(version_set: &VersionSet) -> String {
 #[test]
 fn lww_late_retry_loses_to_newer_write() {
     let old = |repeated| {
-        let mut write = sample::write(1, Some("old"));
-        write.timestamp = Some(HlcTimestamp::at_ms(10));
+        let mut write = fixtures::write(1, Some("old"));
+        write.timestamp = Some(HlcTimestamp::from_unix_ms(10));
         write.retry = if repeated {
             RetryStatus::Resent
         } else {
@@ -161,17 +162,17 @@ fn lww_late_retry_loses_to_newer_write() {
         };
         write
     };
-    let first = sample::apply_write(None, &mut sample::dot_allocator(1), old(false));
-    let mut delete = sample::write(2, None);
-    delete.timestamp = Some(HlcTimestamp::at_ms(20));
+    let first = fixtures::apply_write(None, &mut fixtures::dot_allocator(1), old(false));
+    let mut delete = fixtures::write(2, None);
+    delete.timestamp = Some(HlcTimestamp::from_unix_ms(20));
     delete.context = first.context();
-    let deleted = sample::apply_write(Some(&first), &mut sample::dot_allocator(1), delete);
+    let deleted = fixtures::apply_write(Some(&first), &mut fixtures::dot_allocator(1), delete);
     // A stalled replica now executes its copy of the old write. It has seen a later write, but not the
     // delete.
-    let mut another = sample::write(3, Some("another"));
-    another.timestamp = Some(HlcTimestamp::at_ms(25));
-    let stored = sample::apply_write(None, &mut sample::dot_allocator(2), another);
-    let late = sample::apply_write(Some(&stored), &mut sample::dot_allocator(2), old(true));
+    let mut another = fixtures::write(3, Some("another"));
+    another.timestamp = Some(HlcTimestamp::from_unix_ms(25));
+    let stored = fixtures::apply_write(None, &mut fixtures::dot_allocator(2), another);
+    let late = fixtures::apply_write(Some(&stored), &mut fixtures::dot_allocator(2), old(true));
     let merged = merge_of(&late, &deleted);
     let live: Vec<_> = merged
         .live_values(0)
@@ -235,27 +236,27 @@ proptest! {
 
 #[test]
 fn lww_retried_write_merges_to_one_valid_version() {
-    let mut one = sample::dot_allocator(1);
-    let mut two = sample::dot_allocator(2);
+    let mut one = fixtures::dot_allocator(1);
+    let mut two = fixtures::dot_allocator(2);
     let timestamped = |id, ms| {
-        let mut write = sample::write(id, Some("milk"));
-        write.timestamp = Some(HlcTimestamp::at_ms(ms));
+        let mut write = fixtures::write(id, Some("milk"));
+        write.timestamp = Some(HlcTimestamp::from_unix_ms(ms));
         write
     };
-    let first = sample::apply_write(None, &mut one, timestamped(1, 10));
-    let replaced = sample::apply_write(Some(&first), &mut one, timestamped(2, 20));
-    let again = sample::apply_write(None, &mut two, timestamped(1, 30));
+    let first = fixtures::apply_write(None, &mut one, timestamped(1, 10));
+    let replaced = fixtures::apply_write(Some(&first), &mut one, timestamped(2, 20));
+    let again = fixtures::apply_write(None, &mut two, timestamped(1, 30));
     for merged in [merge_of(&replaced, &again), merge_of(&again, &replaced)] {
         assert_eq!(merged.siblings().len(), 1);
-        assert_eq!(merged.timestamp(), Some(HlcTimestamp::at_ms(30)));
+        assert_eq!(merged.timestamp(), Some(HlcTimestamp::from_unix_ms(30)));
         let parts: Vec<_> = merged.siblings().map(|(dot, s)| (dot, s.clone())).collect();
         let vector = merged.version_vector().clone();
         let recent = merged.recent_ops().clone();
         assert!(VersionSet::from_parts(merged.mode().clone(), parts, vector, recent).is_some());
     }
-    let seen_writes = coordinate(Some(&replaced), &mut one, timestamped(1, 40));
+    let outcome = apply_client_write(Some(&replaced), &mut one, timestamped(1, 40));
     assert_eq!(
-        seen_writes,
+        outcome,
         crate::model::versions::ApplyOutcome::AlreadyApplied
     );
 }

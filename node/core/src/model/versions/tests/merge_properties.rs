@@ -109,9 +109,9 @@ proptest! {
             for (a, b) in pairs {
                 let version_set = merge_of(a, b);
                 prop_assert_eq!(&version_set, &merge_of(b, a));
-                let record = Record::of(version_set);
-                let stored = format::encode(&RecordKey::first(1), &record);
-                prop_assert_eq!(format::decode(&RecordKey::first(1), &stored), Ok(record));
+                let record = Record::from_version_set(version_set);
+                let stored = format::encode(&RecordKey::token_lower_bound(1), &record);
+                prop_assert_eq!(format::decode(&RecordKey::token_lower_bound(1), &stored), Ok(record));
             }
         }
     }

@@ -9,10 +9,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
 
-use super::sample;
+use super::fixtures;
 use crate::model::versions::{
-    ApplyOutcome, Context, Delta, DotAllocator, EPOCH_LEASE, OpId, Sibling, VersionSet, coordinate,
-    receive,
+    ACTOR_EPOCHS_PER_LEASE, ApplyOutcome, Context, Delta, DotAllocator, OpId, Sibling, VersionSet,
+    apply_client_write, merge_remote_state,
 };
 
 pub(super) const REPLICAS: usize = 3;
@@ -95,7 +95,7 @@ impl CausalModel {
         let nodes = 1..=u8::try_from(REPLICAS).expect("a few");
         let mut world = Self {
             states: vec![None; REPLICAS],
-            allocators: nodes.map(sample::dot_allocator).collect(),
+            allocators: nodes.map(fixtures::dot_allocator).collect(),
             seen_ops: vec![OpIdSet::new(); REPLICAS],
             last_read: vec![(Context::default(), OpIdSet::new()); CLIENTS],
             writes: Vec::new(),
@@ -129,9 +129,10 @@ impl CausalModel {
                 self.seen_ops[replica].clear();
             }
             HistoryStep::Restart { replica } => {
-                let start = self.allocators[replica].boot_epoch() + EPOCH_LEASE;
+                let start = self.allocators[replica].boot_epoch() + ACTOR_EPOCHS_PER_LEASE;
                 let uuid = self.allocators[replica].uuid();
-                self.allocators[replica] = DotAllocator::new(uuid, start, start + EPOCH_LEASE);
+                self.allocators[replica] =
+                    DotAllocator::new(uuid, start, start + ACTOR_EPOCHS_PER_LEASE);
             }
             HistoryStep::Retry {
                 replica,
@@ -154,17 +155,17 @@ impl CausalModel {
     }
 
     fn put(&mut self, replica: usize, context: Context, past: &OpIdSet) {
-        let op = sample::op(self.writes.len() as u128);
+        let op = fixtures::op(self.writes.len() as u128);
         self.causal_past.insert(op, past.clone());
         self.writes.push((op, context.clone(), past.clone()));
         self.apply(replica, op, context, past);
     }
 
     fn apply(&mut self, replica: usize, op: OpId, context: Context, past: &OpIdSet) {
-        let mut write = sample::write(op.id, Some("value"));
+        let mut write = fixtures::write(op.id, Some("value"));
         write.context = context.clone();
         let local = self.states[replica].as_ref();
-        match coordinate(local, &mut self.allocators[replica], write) {
+        match apply_client_write(local, &mut self.allocators[replica], write) {
             ApplyOutcome::NewVersion { version_set, .. } => {
                 self.seen_ops[replica].extend(past);
                 self.seen_ops[replica].insert(op);
@@ -179,7 +180,7 @@ impl CausalModel {
                 let stored = self.states[replica]
                     .as_mut()
                     .expect("it knows the operation");
-                stored.record_replaced_ops(op, &context, sample::NOW_MS, sample::NOW_MS);
+                stored.record_replaced_ops(op, &context, fixtures::NOW_MS, fixtures::NOW_MS);
             }
             ApplyOutcome::OpIdReused | ApplyOutcome::TooOld | ApplyOutcome::LeaseExhausted => {
                 unreachable!("the model generates only valid writes")
@@ -189,9 +190,9 @@ impl CausalModel {
 
     /// Writes another value under a used operation id. The model does not track this.
     fn reuse_op_id(&mut self, replica: usize, op: OpId) {
-        let write = sample::write(op.id, Some("another value"));
+        let write = fixtures::write(op.id, Some("another value"));
         let local = self.states[replica].as_ref();
-        let outcome = coordinate(local, &mut self.allocators[replica], write);
+        let outcome = apply_client_write(local, &mut self.allocators[replica], write);
         if let ApplyOutcome::NewVersion { version_set, .. } = outcome {
             self.states[replica] = Some(version_set);
         }
@@ -202,8 +203,8 @@ impl CausalModel {
             return;
         };
         let local = self.states[to].as_ref();
-        let received =
-            receive(local, incoming, &mut self.allocators[to]).expect("no dot is reused");
+        let received = merge_remote_state(local, incoming, &mut self.allocators[to])
+            .expect("no dot is reused");
         self.states[to] = Some(received.version_set);
         let events = self.seen_ops[from].clone();
         self.seen_ops[to].extend(events);
@@ -217,9 +218,9 @@ impl CausalModel {
         };
         let mut state = delta.partial.clone();
         let local = self.states[to].as_ref();
-        if state.complete_delta(&delta.base, local) {
-            let received =
-                receive(local, state, &mut self.allocators[to]).expect("no dot is reused");
+        if state.fill_delta_from_local(&delta.base, local) {
+            let received = merge_remote_state(local, state, &mut self.allocators[to])
+                .expect("no dot is reused");
             let is_empty = |(_, version): (_, &Sibling)| version.value.as_deref() == Some(b"");
             assert!(!received.version_set.siblings().any(is_empty));
             self.states[to] = Some(received.version_set);

@@ -3,15 +3,15 @@
 use quorate_wire::{BucketInfo, Mode, UpdateKind, WriteRequest};
 
 use crate::model::versions::{
-    counter::{IncrementArgs, WindowEnd, WindowLifetime},
-    mode::{self, Protocol, WriteEffect},
+    counter::{IncrementArgs, TtlWindowEnd, WindowLifetime},
+    mode::{self, ReplicationProtocol, WriteEffect},
 };
 
 #[test]
 fn bucket_modes_reject_unsupported_updates_with_reason() {
     let add_five = WriteEffect::Increment(IncrementArgs {
         amount: 5,
-        lifetime: WindowLifetime::Until(WindowEnd::NEVER),
+        lifetime: WindowLifetime::Until(TtlWindowEnd::NEVER_EXPIRES),
     });
     for (mode, update, expected) in [
         (Mode::Siblings, UpdateKind::Set, Ok(WriteEffect::AddSibling)),
@@ -56,7 +56,7 @@ fn bucket_modes_reject_unsupported_updates_with_reason() {
             value: Some("5".into()),
             ..WriteRequest::default()
         };
-        let Protocol::Eventual(effect_of) = mode::of(&bucket).protocol else {
+        let ReplicationProtocol::Eventual(effect_of) = mode::bucket_rules(&bucket).protocol else {
             panic!("{mode} needs no majority");
         };
         match (effect_of(&bucket, &request), expected) {

@@ -2,9 +2,9 @@
 
 use proptest::prelude::*;
 
-use super::sample::{NOW_MS, apply_write, dot_allocator, put, write};
+use super::fixtures::{NOW_MS, apply_write, dot_allocator, put, write};
 use crate::model::versions::{
-    Context, DotAllocator, VersionSet, mode::siblings::ExpiredValueLimits, receive,
+    Context, DotAllocator, VersionSet, merge_remote_state, mode::siblings::ExpiredValueLimits,
 };
 
 const EXPIRED_LIMITS: ExpiredValueLimits = ExpiredValueLimits {
@@ -93,7 +93,7 @@ impl PruningModel {
             HistoryStep::Send { from, to } => {
                 let incoming = self.states[from].clone();
                 let local = &self.states[to];
-                let received = receive(Some(local), incoming, &mut self.allocators[to]);
+                let received = merge_remote_state(Some(local), incoming, &mut self.allocators[to]);
                 self.states[to] = received.expect("no dot is reused").version_set;
             }
         }
@@ -138,7 +138,7 @@ fn repeated_blind_deletes_leave_one_tombstone() {
             .expect("a tombstone");
         state = put(Some(&pruned), &mut dot_allocator, id, &[], None);
         assert_eq!(state.siblings().len(), 1);
-        assert!(state.find_op(super::sample::op(id - 1)).is_some());
+        assert!(state.find_op(super::fixtures::op(id - 1)).is_some());
     }
 }
 

@@ -2,11 +2,11 @@
 
 use quorate_wire::Limit;
 
-use super::sample::{apply_write, dot_allocator, put, write};
+use super::fixtures::{apply_write, dot_allocator, put, write};
 use crate::model::versions::{
     ApplyOutcome, DotAllocator, HlcTimestamp, Precondition, Rejection, VersionSet, VersionWrite,
     WriteChecks,
-    mode::{lww, set, siblings},
+    mode::{lww, or_set, siblings},
 };
 
 type ApplyFn = fn(
@@ -19,14 +19,14 @@ type ApplyFn = fn(
 struct TestWrite {
     apply: ApplyFn,
     write: VersionWrite,
-    admission: WriteChecks,
+    checks: WriteChecks,
 }
 
 fn test_write(id: u128, value: Option<&str>, disk_low: bool, siblings_max: usize) -> TestWrite {
     TestWrite {
         apply: siblings::put,
         write: write(id, value),
-        admission: WriteChecks {
+        checks: WriteChecks {
             precondition: Precondition::None,
             disk_low,
             siblings_max,
@@ -40,7 +40,7 @@ fn check(local: Option<&VersionSet>, intent: &TestWrite) -> Result<(), Rejection
         local,
         &mut dot_allocator(2),
         intent.write.clone(),
-        &intent.admission,
+        &intent.checks,
     )
     .map(drop)
 }
@@ -64,7 +64,7 @@ fn lww_ignores_sibling_limit() {
     let one = put(None, &mut dot_allocator(1), 1, &[], Some("milk"));
     let mut second = test_write(2, Some("eggs"), false, 1);
     second.apply = lww::put;
-    second.write.timestamp = Some(HlcTimestamp::at_ms(1));
+    second.write.timestamp = Some(HlcTimestamp::from_unix_ms(1));
     check(Some(&one), &second).unwrap();
 }
 
@@ -115,7 +115,7 @@ fn set_adds_count_as_one_sibling() {
         check(Some(&two), &third),
         Err(Rejection::TooManySiblings(2))
     );
-    third.apply = set::add;
+    third.apply = or_set::add;
     check(Some(&two), &third).unwrap();
 }
 
@@ -137,7 +137,7 @@ fn sibling_limit_counts_only_live_values() {
 fn renewal_is_rejected_if_siblings_differ() {
     let milk = put(None, &mut dot_allocator(1), 1, &[], Some("milk"));
     let renewal = TestWrite {
-        apply: siblings::renewal::renew,
+        apply: siblings::ttl_renewal::renew,
         ..test_write(3, None, false, 100)
     };
     for (other, outcome) in [("milk", Ok(())), ("eggs", Err(Rejection::ValuesDiffer))] {
@@ -162,7 +162,7 @@ fn if_match_fails_if_value_expired_since_read() {
             (end_ms - 1, 0, Err(Rejection::Limit(Limit::ClocksCompared))),
         ] {
             let mut next = test_write(3, Some("tea"), false, 100);
-            next.admission.precondition = Precondition::Match;
+            next.checks.precondition = Precondition::Match;
             next.write.context = state.context_at(read_ms);
             next.write.now_ms = now_ms;
             let mut state = state.clone();
@@ -183,7 +183,7 @@ fn update_keeps_latest_renewal_even_on_stale_replica() {
             Some(local),
             &mut dot_allocator(id),
             next.write,
-            &next.admission,
+            &next.checks,
         );
         let Ok(ApplyOutcome::NewVersion { version_set, .. }) = result else {
             panic!("{result:?}");
@@ -192,11 +192,11 @@ fn update_keeps_latest_renewal_even_on_stale_replica() {
     };
     let [early, late] = [10, 20].map(|ms| write(1, None).now_ms + ms);
     let milk = put(None, &mut dot_allocator(1), 1, &[], Some("milk"));
-    let once = apply(siblings::renewal::renew, &milk, &milk, 2, early);
-    let twice = apply(siblings::renewal::renew, &once, &once, 3, late);
+    let once = apply(siblings::ttl_renewal::renew, &milk, &milk, 2, early);
+    let twice = apply(siblings::ttl_renewal::renew, &once, &once, 3, late);
     for (local, read, copied) in [(&twice, &once, early), (&once, &twice, late)] {
         let updated = apply(
-            siblings::renewal::put_keeping_expiry,
+            siblings::ttl_renewal::put_keeping_expiry,
             local,
             read,
             4,

@@ -38,17 +38,17 @@ impl VersionSet {
                 sibling.value = sibling.value.as_ref().map(|_| Bytes::new());
             }
         }
-        let mut recent = self.recent_ops.without_ops();
+        let mut recent_ops = self.recent_ops.without_ops();
         let was_live = before.siblings().map(|(_, sibling)| &sibling.op);
         for op in was_live.chain(op_ids) {
             if let Some(entry) = self.recent_ops.find(op.hash()) {
-                recent.insert(entry);
+                recent_ops.insert(entry);
             }
         }
         let partial = Self {
             siblings,
             vector: self.vector.clone(),
-            recent_ops: recent,
+            recent_ops,
             mode,
         };
         let base = before.vector.clone();
@@ -56,7 +56,7 @@ impl VersionSet {
     }
 
     /// Fills in the values that this delta omits from `local`. False if `local` cannot apply the delta.
-    pub(in crate::model::versions) fn complete_values(
+    pub(in crate::model::versions) fn fill_omitted_values(
         &mut self,
         base: &VersionVector,
         local: &Self,
@@ -77,7 +77,10 @@ impl VersionSet {
             if sibling.value.is_none() || !base.covers(*dot) {
                 continue;
             }
-            match local.position(*dot).map(|at| &local.siblings[at].1.value) {
+            match local
+                .index_of_dot(*dot)
+                .map(|at| &local.siblings[at].1.value)
+            {
                 Some(Some(value)) => sibling.value = Some(value.clone()),
                 // The value has expired here, so the merge removes it.
                 Some(None) => {}

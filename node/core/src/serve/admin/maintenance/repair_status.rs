@@ -9,7 +9,7 @@ use quorate_wire::{MaintenanceReply, PairStatus, RepairReport, Response};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{
-    message::anti_entropy::{AskRoots, PeerSyncReport, Roots},
+    message::anti_entropy::{AskRoots, MerkleRoots, PeerSyncReport},
     runtime::{context::Cx, scatter_gather::Gather},
 };
 
@@ -22,7 +22,7 @@ pub(super) fn report(
     responses: &Gather<AskRoots>,
     placement: Option<Placement>,
 ) -> Response {
-    let is_settled = |(_, roots): (NodeId, &Roots)| roots.ready && roots.hints == 0;
+    let is_settled = |(_, roots): (NodeId, &MerkleRoots)| roots.ready && roots.hints == 0;
     let pairs = responses.responses().flat_map(|(_, roots)| &roots.pairs);
     let roots: Vec<u8> = pairs.flat_map(|pair| pair.root.to_le_bytes()).collect();
     let mut reply = RepairReport {
@@ -32,7 +32,7 @@ pub(super) fn report(
         ..RepairReport::default()
     };
     for node in responses.called_nodes() {
-        let name = cx.cluster.name(node);
+        let name = cx.cluster.node_name(node);
         let Some(roots) = responses.response(node) else {
             reply.reasons.push(format!("{name} is not responding"));
             reply.silent.push(name);
@@ -77,8 +77,8 @@ fn add_pair_report(
     if !pair.is_initiator && mirror.is_some() {
         return;
     }
-    let name = cx.cluster.name(node);
-    let peer = cx.cluster.name(pair.peer);
+    let name = cx.cluster.node_name(node);
+    let peer = cx.cluster.node_name(pair.peer);
     if !equal && theirs.is_some() {
         let placement = cx.cluster.ring.describe_placement(pair.placement);
         let reason = format!("{name} and {peer} differ ({placement})");
@@ -90,7 +90,7 @@ fn add_pair_report(
         n: cx
             .cluster
             .ring
-            .site_counts(pair.placement)
+            .replicas_per_site(pair.placement)
             .fold(0, |sum: u8, (_, count)| sum.saturating_add(count)),
         equal,
         done: pair.is_initiator && repair_seq <= pair.repair_seq,

@@ -4,18 +4,18 @@ use quorate_gossip::Instant;
 use quorate_wire::{ErrorBody, ErrorCode, MaintenanceReply, Response};
 
 use crate::{
-    effect::outbox::Continuation,
-    model::transfer_share::TransferShare,
+    effect::outbox::AfterPersistAction,
+    model::transfer_time_share::TransferShare,
     runtime::{
         context::{Cx, Origin},
         poll_nodes::poll_nodes,
     },
-    serve::{admin::status, validate::invalid},
-    storage::ring::store_transfer_share,
+    serve::{admin::status, validate::invalid_argument_error},
+    storage::cluster_state::store_transfer_share,
 };
 
 /// Shows or sets the transfer share. A change is acknowledged once all members that are up have stored it.
-pub(super) fn begin(
+pub(super) fn show_or_set_share(
     cx: &mut Cx<'_>,
     origin: Origin,
     percent: Option<u8>,
@@ -28,7 +28,7 @@ pub(super) fn begin(
         return Ok(());
     };
     if !(1..=100).contains(&percent) {
-        return Err(invalid(format!(
+        return Err(invalid_argument_error(format!(
             "the transfer share must be 1 to 100 percent, not {percent}"
         )));
     }
@@ -47,7 +47,7 @@ pub(super) fn begin(
             };
             let lacking = cx
                 .cluster
-                .names(responses.called_nodes().filter(lacks))
+                .node_names(responses.called_nodes().filter(lacks))
                 .join(", ");
             if lacking.is_empty() {
                 return reply(percent);
@@ -63,7 +63,11 @@ pub(super) fn begin(
 }
 
 /// Applies and persists a transfer share. The caller must have checked that it is the latest.
-pub(crate) fn adopt(cx: &mut Cx<'_>, share: TransferShare, continuation: Continuation) {
+pub(crate) fn apply_and_persist_share(
+    cx: &mut Cx<'_>,
+    share: TransferShare,
+    continuation: AfterPersistAction,
+) {
     cx.governor.transfer_share = share;
     cx.out
         .persist(vec![store_transfer_share(share)], continuation);

@@ -14,18 +14,18 @@ use quorate_ring::{NodeId, Phase};
 use quorate_wire::{Defect, MaintenanceReply, ReplicaDifference, Response, VerifyPage};
 
 use crate::{
-    message::range::{EpochFence, PageExtra, RangeKind, RangePage, ReadRange, Row},
+    message::range_read::{EpochFence, PageExtra, RangePage, RangeReadPurpose, ReadRange, Row},
     model::key::successor,
     replica::OpHandle,
     runtime::{
         context::{Cx, Origin},
-        operation::{Flow, Input, Operation},
-        resend::ResendTimer,
+        operation_table::{Flow, Input, Operation},
+        resend_timer::ResendTimer,
         scatter_gather::Gather,
     },
     serve::{
         admin::status,
-        range::merge::{MergedPages, RowCopies},
+        range_read::merge_pages::{MergedPages, RowCopies},
     },
     storage::{
         RecordKey,
@@ -34,9 +34,9 @@ use crate::{
 };
 
 /// How many times a page is read before the problems that persist are reported.
-const ROUNDS: u32 = 3;
+const RECHECK_ROUNDS: u32 = 3;
 /// How many times a round sends its request to an unresponsive node.
-const ATTEMPTS: u32 = 2;
+const SEND_ATTEMPTS: u32 = 2;
 /// The most records that a node lists for one page.
 const PAGE_ROWS: usize = 128;
 
@@ -105,15 +105,15 @@ impl VerifyOp {
     fn begin_round(&mut self, cx: &mut Cx<'_>) {
         self.round += 1;
         self.is_paused = false;
-        self.phase_end = cx.now.mono + cx.limits.status_wait * ATTEMPTS;
+        self.phase_end = cx.now.mono + cx.limits.status_wait * SEND_ATTEMPTS;
         let request = ReadRange {
             fence: EpochFence::Off,
-            ..ReadRange::new(RangeKind::Inspection, self.keys.clone(), PAGE_ROWS)
+            ..ReadRange::new(RangeReadPurpose::Inspection, self.keys.clone(), PAGE_ROWS)
         };
         self.pages
             .call_all(cx, self.nodes.iter().copied(), &request);
         self.pages
-            .set_timer(cx, ResendTimer::every(cx.limits.status_wait));
+            .set_timer(cx, ResendTimer::fixed_interval(cx.limits.status_wait));
     }
 
     /// Compares the pages that have arrived. Replies if nothing is wrong or this was the last round.
@@ -122,13 +122,13 @@ impl VerifyOp {
             .nodes
             .extract_if(.., |node| !self.pages.has_responded(*node));
         self.down.extend(unresponsive);
-        let merged = MergedPages::of(self.pages.responses(), ScanOrder::Ascending);
+        let merged = MergedPages::from_pages(self.pages.responses(), ScanOrder::Ascending);
         if let Some(stop) = &merged.last_key {
             self.keys.end_before(successor(stop));
         }
         let mut findings = self.find_defective_keys(cx, &merged);
         let found = findings.len();
-        let is_last = self.round == ROUNDS || self.deadline <= cx.now.mono;
+        let is_last = self.round == RECHECK_ROUNDS || self.deadline <= cx.now.mono;
         if self.round > 1 || is_last {
             findings.retain(|key, finding| self.stable_findings.get(key) == Some(finding));
         }
@@ -140,16 +140,16 @@ impl VerifyOp {
                 ..self.report(cx)
             };
             let reply = MaintenanceReply::Verify(Box::new(verified));
-            return cx.finish(self.origin, Response::Maintenance(reply));
+            return cx.finish_with(self.origin, Response::Maintenance(reply));
         }
-        self.pages.restart();
+        self.pages.begin_next_round();
         self.is_paused = true;
         self.phase_end = cx.now.mono + cx.limits.status_wait / 2;
-        self.wait()
+        self.wait_for_next_timeout()
     }
 
     fn find_defective_keys(&self, cx: &Cx<'_>, merged: &MergedPages<'_>) -> Findings {
-        let findings = merged.by_key().filter_map(|(store_key, copies)| {
+        let findings = merged.copies_by_key().filter_map(|(store_key, copies)| {
             let key = RecordKey::parse(store_key)?;
             let defects = self.find_replica_defects(cx, &key, copies);
             let copies = copies
@@ -163,18 +163,17 @@ impl VerifyOp {
 
     /// True if the node's scan covered this key, so that a missing row means that it has no such record.
     fn page_covers_key(&self, node: NodeId, key: &RecordKey) -> bool {
-        let metadata = self
+        let extra = self
             .pages
             .response(node)
             .and_then(|page| page.extra.as_ref());
         let Some(PageExtra::Inspection {
-            unreadable_range: unlisted,
-            ..
-        }) = metadata
+            unreadable_range, ..
+        }) = extra
         else {
             return false;
         };
-        unlisted
+        unreadable_range
             .as_ref()
             .is_none_or(|keys| !keys.contains(&key.store_key()))
     }
@@ -192,8 +191,11 @@ impl VerifyOp {
         let owners = cx.cluster.owners(record_key);
         let settled = cx.cluster.config.phase == Phase::Stable;
         for (node, row) in copies {
-            let owns =
-                owners.contains(node) || cx.cluster.second_ring_owners(record_key).contains(node);
+            let owns = owners.contains(node)
+                || cx
+                    .cluster
+                    .extra_write_ring_owners(record_key)
+                    .contains(node);
             if row.digest.is_none() {
                 defects.push((*node, Defect::Corrupt));
             } else if row.is_suspect {
@@ -227,19 +229,21 @@ impl VerifyOp {
     fn report(&self, cx: &Cx<'_>) -> VerifyPage {
         let mut verified = VerifyPage {
             next: (!self.keys.end.is_empty()).then(|| self.keys.end.clone()),
-            unresponsive: cx.cluster.names(self.down.iter().copied()),
+            unresponsive: cx.cluster.node_names(self.down.iter().copied()),
             ..VerifyPage::default()
         };
         for (node, page) in self.pages.responses() {
             if let Some(PageExtra::Inspection {
                 bytes,
-                unreadable_range: unlisted,
+                unreadable_range,
             }) = &page.extra
             {
                 verified.bytes = verified.bytes.saturating_add(*bytes);
-                verified
-                    .unlistable_nodes
-                    .extend(unlisted.is_some().then(|| cx.cluster.name(node)));
+                verified.unlistable_nodes.extend(
+                    unreadable_range
+                        .is_some()
+                        .then(|| cx.cluster.node_name(node)),
+                );
             }
         }
         for (record_key, finding) in &self.stable_findings {
@@ -249,9 +253,9 @@ impl VerifyOp {
                 .name(record_key.bucket)
                 .unwrap_or_default();
             for (node, defect) in &finding.defects {
-                let (key, sort) = record_key.parts();
+                let (key, sort) = record_key.key_and_sort_key();
                 verified.differences.push(ReplicaDifference {
-                    node: cx.cluster.name(*node),
+                    node: cx.cluster.node_name(*node),
                     bucket: name.to_owned(),
                     key,
                     sort,
@@ -267,8 +271,8 @@ impl Operation for VerifyOp {
     fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
         match input {
             Input::Reply(reply) => {
-                if let Some((node, Ok(page))) = self.pages.accept(cx, reply) {
-                    self.pages.record(node, page);
+                if let Some((node, Ok(page))) = self.pages.accept_reply(cx, reply) {
+                    self.pages.record_response(node, page);
                     if self.pages.is_complete() {
                         return self.end_round(cx);
                     }
@@ -280,11 +284,12 @@ impl Operation for VerifyOp {
             Input::Timeout => return self.end_round(cx),
             Input::Notice(_) | Input::Cancel | Input::ConfigChanged | Input::GcEpochRaised => {}
         }
-        self.wait()
+        self.wait_for_next_timeout()
     }
 
-    fn wait(&self) -> Flow {
-        self.pages.wait(self.phase_end.min(self.deadline))
+    fn wait_for_next_timeout(&self) -> Flow {
+        self.pages
+            .wait_for_next_timeout(self.phase_end.min(self.deadline))
     }
 }
 

@@ -17,7 +17,7 @@ use quorate_ring::NodeId;
 
 use super::{FetchedCopy, ReadOp};
 use crate::{
-    model::versions::{EqualDotsDiffer, VersionSet, VersionVector},
+    model::versions::{DotCollision, VersionSet, VersionVector},
     replica::StoredRecord,
     runtime::context::Cx,
     storage::format::Record,
@@ -26,7 +26,7 @@ use crate::{
 impl ReadOp {
     /// Returns the full records received so far.
     pub(super) fn full_records(&self) -> impl Iterator<Item = &Arc<StoredRecord>> {
-        self.copies().filter_map(|(_, copy)| match copy {
+        self.fetched_copies().filter_map(|(_, copy)| match copy {
             FetchedCopy::Full(stored) => Some(stored),
             FetchedCopy::Absent | FetchedCopy::Digest(_) => None,
         })
@@ -47,7 +47,7 @@ impl ReadOp {
         let mut same = |copy: &FetchedCopy| match copy {
             FetchedCopy::Absent => false,
             FetchedCopy::Full(stored) => {
-                Arc::ptr_eq(stored, first) || stored.has_bytes(&first.bytes)
+                Arc::ptr_eq(stored, first) || stored.has_same_encoding(&first.bytes)
             }
             FetchedCopy::Digest(record) => {
                 let metadata = metadata.get_or_insert_with(|| Record {
@@ -58,7 +58,7 @@ impl ReadOp {
                 **record == *metadata
             }
         };
-        self.copies()
+        self.fetched_copies()
             .all(|(_, copy)| same(copy))
             .then(|| Arc::clone(first))
     }
@@ -68,13 +68,13 @@ impl ReadOp {
     pub(super) fn merge_responses(
         &mut self,
         cx: &mut Cx<'_>,
-    ) -> Result<Option<VersionSet>, EqualDotsDiffer> {
+    ) -> Result<Option<VersionSet>, DotCollision> {
         let mut merged = VersionSet::new();
         for stored in self.full_records() {
             merged.merge(&stored.record.version_set)?;
         }
         let mut missing = Vec::new();
-        for (node, copy) in self.copies() {
+        for (node, copy) in self.fetched_copies() {
             if let FetchedCopy::Digest(record) = copy {
                 match merged.merged_with_digest(&record.version_set)? {
                     Some(more) => merged = more,

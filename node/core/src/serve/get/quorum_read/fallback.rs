@@ -13,12 +13,12 @@ use quorate_wire::{ErrorBody, ErrorCode, Limit};
 
 use super::{FetchResult, ReadOp, ReadPhase};
 use crate::{
-    effect::notice::RepairFailure,
+    effect::internal_message::RepairFailure,
     model::{
         quorum::{Quorum, SloppyFallbacks},
         versions::VersionSet,
     },
-    runtime::{context::Cx, operation::Flow},
+    runtime::{context::Cx, operation_table::Flow},
 };
 
 impl ReadOp {
@@ -34,7 +34,7 @@ impl ReadOp {
 
     /// Returns how many fallback responses may count: at most one for each unavailable replica, and only as
     /// many as the other replicas cannot supply.
-    fn usable_fallbacks(&self, cx: &Cx<'_>) -> usize {
+    fn usable_fallback_count(&self, cx: &Cx<'_>) -> usize {
         if !self.rules.sloppy {
             return 0;
         }
@@ -44,17 +44,17 @@ impl ReadOp {
         let replaceable = self
             .quorum
             .voters()
-            .filter(|node| !self.has_failed(*node) && is_replaceable(*node));
+            .filter(|node| !self.has_node_failed(*node) && is_replaceable(*node));
         let allowed = self
             .quorum
-            .fallbacks_needed(|node| !self.has_failed(node) && !is_replaceable(node));
+            .fallbacks_needed(|node| !self.has_node_failed(node) && !is_replaceable(node));
         allowed.min(replaceable.count())
     }
 
     /// If this node reaches no majority, counts a replica's untrusted response as a fallback's, and returns
     /// true. Otherwise reads would fail on the minority side of a network partition after a restart, because
     /// the replica cannot register its data directory until the partition heals.
-    pub(super) fn try_count_as_fallback(&mut self, cx: &Cx<'_>, node: NodeId) -> bool {
+    pub(super) fn count_untrusted_as_fallback(&mut self, cx: &Cx<'_>, node: NodeId) -> bool {
         let is_taken =
             self.rules.sloppy && !self.fallbacks.contains(&node) && !cx.cluster.reaches_majority();
         if is_taken {
@@ -91,20 +91,20 @@ impl ReadOp {
             || self.quorum.is_met(is_primary)
             || !self
                 .quorum
-                .is_met_with(is_primary, SloppyFallbacks::Replacing(&full))
+                .is_met_with_fallbacks(is_primary, SloppyFallbacks::Replacing(&full))
         {
             return None;
         }
         let merged = merged.clone();
         self.fallbacks.extend(full);
-        Some(self.end(cx, Ok(&merged)))
+        Some(self.finish_read(cx, Ok(&merged)))
     }
 
     /// Returns how many more responses the read needs.
     pub(super) fn responses_still_needed(&self, cx: &Cx<'_>) -> usize {
-        if self.is_recovery() {
+        if self.is_corruption_recovery() {
             let everybody = self.quorum.voters().chain(self.fallbacks.iter().copied());
-            return Quorum::all_of(everybody)
+            return Quorum::requiring_all(everybody)
                 .votes_missing(|node| node == cx.cluster.me || self.counts_for_quorum(node));
         }
         let lacking = self
@@ -115,10 +115,10 @@ impl ReadOp {
         }
         let usable_fallbacks = self
             .fallback_response_count()
-            .min(self.usable_fallbacks(cx));
+            .min(self.usable_fallback_count(cx));
         lacking
             .saturating_sub(usable_fallbacks)
-            .max(usize::from(self.is_inconclusive()))
+            .max(usize::from(self.lacks_required_fallback_value()))
     }
 
     /// True if only fallbacks have responded, and the caller relies on a "not found" result. Fallbacks cannot
@@ -128,7 +128,7 @@ impl ReadOp {
     }
 
     /// True if the read can succeed only with a value from a fallback, and no node has sent a value.
-    pub(super) fn is_inconclusive(&self) -> bool {
+    pub(super) fn lacks_required_fallback_value(&self) -> bool {
         let has_value = |versions: &VersionSet| versions.live_values(0).next().is_some();
         self.cannot_prove_absence() && !self.fetched_version_sets().any(has_value)
     }
@@ -141,10 +141,10 @@ impl ReadOp {
 
     /// Returns the next fallback to contact, if another fallback response could count.
     pub(super) fn next_fallback(&self, cx: &Cx<'_>) -> Option<NodeId> {
-        let needed = match self.usable_fallbacks(cx) {
+        let needed = match self.usable_fallback_count(cx) {
             0 => 0,
             // A write uses up to one fallback for each owner, and any of these fallbacks may hold a value.
-            _ if self.is_inconclusive() => self.quorum.owners().len(),
+            _ if self.lacks_required_fallback_value() => self.quorum.owners().len(),
             usable_fallbacks => usable_fallbacks,
         };
         if self.fallback_response_count() >= needed {
@@ -155,15 +155,15 @@ impl ReadOp {
     }
 
     /// Returns the error for a read to which only fallbacks responded, none of them with a value.
-    pub(super) fn inconclusive_error(&self, cx: &Cx<'_>) -> ErrorBody {
+    pub(super) fn only_empty_fallbacks_error(&self, cx: &Cx<'_>) -> ErrorBody {
         let message = format!(
             "no replica of key {} responded to {} (replicas: {}), so it is unknown whether the \
              key exists. Try again later, or try another node. A blind write, without a context, \
              is still possible",
             &self.record_key,
-            cx.cluster.name(cx.cluster.me),
+            cx.cluster.node_name(cx.cluster.me),
             cx.cluster
-                .names(self.quorum.owners().iter().copied())
+                .node_names(self.quorum.owners().iter().copied())
                 .join(", "),
         );
         ErrorBody::new(ErrorCode::Unavailable, message)

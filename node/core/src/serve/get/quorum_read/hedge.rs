@@ -15,7 +15,7 @@ use quorate_ring::NodeId;
 use super::{ReadOp, ReadPhase};
 use crate::runtime::{
     context::Cx,
-    operation::{Flow, Operation as _},
+    operation_table::{Flow, Operation as _},
 };
 
 impl ReadOp {
@@ -45,7 +45,7 @@ impl ReadOp {
                 if self.retry_at <= now {
                     self.retry(cx);
                 }
-                self.resend_to_outdated(cx);
+                self.resend_after_stale_gc_epoch(cx);
                 self.wake_at = self.next_wake(now);
                 // Check the quorum again: if a replica has now been unresponsive for too long, a fallback
                 // node's response counts in its place.
@@ -55,11 +55,11 @@ impl ReadOp {
                 if self.retry_at <= now && !self.fetch_from_next_replica(cx) {
                     self.resend_repairs(cx);
                 }
-                self.resend_to_outdated(cx);
+                self.resend_after_stale_gc_epoch(cx);
                 self.wake_at = self.retry_at;
             }
         }
-        self.wait()
+        self.wait_for_next_timeout()
     }
 
     /// Asks one more replica for each replica that takes longer than usual, if the hedging budget
@@ -100,7 +100,7 @@ impl ReadOp {
         cx.reachable_by_latency(self.quorum.owners())
             .into_iter()
             .find(|node| !self.calls.was_called(*node))
-            .filter(|_| !self.is_recovery())
+            .filter(|_| !self.is_corruption_recovery())
     }
 
     /// Asks the best replica that has not been asked yet, or else a fallback. False if there is
@@ -119,7 +119,7 @@ impl ReadOp {
 
     /// Resends the request to the nodes that have had time to adopt this node's GC epoch. A normal retry is
     /// not enough: it prefers a new node, whose response may not complete the quorum.
-    fn resend_to_outdated(&mut self, cx: &mut Cx<'_>) {
+    fn resend_after_stale_gc_epoch(&mut self, cx: &mut Cx<'_>) {
         self.resend_at.retain(|node, at| {
             let is_due = *at <= cx.now.mono;
             if is_due {
@@ -151,7 +151,7 @@ impl ReadOp {
     /// Returns when to send a hedged request if `node` has not responded. The local replica gets a fixed
     /// delay: it mostly responds from memory, so a delay based on its latency would cause needless hedges.
     pub(super) fn hedge_deadline(&self, cx: &Cx<'_>, node: NodeId) -> Option<Instant> {
-        if self.is_recovery() || !self.quorum.owners().contains(&node) {
+        if self.is_corruption_recovery() || !self.quorum.owners().contains(&node) {
             return None;
         }
         let delay = if node == cx.cluster.me {

@@ -21,8 +21,8 @@ use quorate_wire::{ErrorBody, ErrorCode};
 use super::{FetchResult, FetchedCopy, ReadOp, ReadPhase};
 use crate::{
     effect::{
-        event::{CoveragePoint, Event},
-        notice::RepairFailure,
+        internal_message::RepairFailure,
+        observability_event::{CoveragePoint, Event},
     },
     model::{
         quorum::Quorum,
@@ -31,7 +31,7 @@ use crate::{
     replica::{Caller, Job, Merge},
     runtime::{
         context::Cx,
-        operation::{Flow, Operation as _},
+        operation_table::{Flow, Operation as _},
         read_repair::RepairRecord,
     },
     storage::format::{self, Record},
@@ -80,7 +80,7 @@ impl ReadOp {
             mut holders,
             mut stale,
         } = plan_repair(self.replica_responses(&merged), &merged);
-        let recovery = self.recovers_local_record(cx);
+        let recovery = self.can_recover_corrupt_local(cx);
         if recovery && !stale.contains(&cx.cluster.me) {
             holders.remove(&cx.cluster.me);
             stale.push(cx.cluster.me);
@@ -103,9 +103,9 @@ impl ReadOp {
             "a replica that needs repair does not count as having the result"
         );
         if stale.is_empty() && !blocking {
-            return self.end(cx, Ok(&merged));
+            return self.finish_read(cx, Ok(&merged));
         }
-        let record = Record::of(merged.clone());
+        let record = Record::from_version_set(merged.clone());
         let bytes = format::encode(&self.record_key, &record);
         let rpc_timeout = stale.iter().map(|node| cx.rpc_timeout(*node)).max();
         let rpc_timeout = rpc_timeout.unwrap_or(cx.limits.replica_timeout_max);
@@ -131,9 +131,9 @@ impl ReadOp {
             if !is_enough {
                 self.fetch_from_next_replica(cx);
             }
-            return self.wait();
+            return self.wait_for_next_timeout();
         }
-        self.end(cx, Ok(&merged))
+        self.finish_read(cx, Ok(&merged))
     }
 
     /// Sends the merged record to one replica. If `blocking`, this read is notified when the repair
@@ -179,7 +179,7 @@ impl ReadOp {
         } else {
             Caller::Nobody
         };
-        cx.submit_for(caller, &self.record_key, job);
+        cx.submit_job_for(caller, &self.record_key, job);
     }
 
     /// Returns the reachable replicas that are only in the second ring of a ring change, and serve no reads.
@@ -195,9 +195,11 @@ impl ReadOp {
         &self,
         merged: &VersionSet,
     ) -> impl Iterator<Item = (NodeId, Option<&VersionSet>)> {
-        let of_replicas = self.copies().filter(|(node, _)| self.is_repairable(*node));
+        let of_replicas = self
+            .fetched_copies()
+            .filter(|(node, _)| self.is_repairable(*node));
         of_replicas.map(move |(node, copy)| {
-            let is_usable = |found: &&VersionSet| !self.has_expired_leftover(found, merged);
+            let is_usable = |found: &&VersionSet| !self.replica_has_expired_value(found, merged);
             (node, copy.version_set().filter(is_usable))
         })
     }
@@ -208,25 +210,25 @@ impl ReadOp {
 
     /// True if the read is for a feed, and a replica still has an expired value that `merged` has removed.
     /// A feed shows such values, so a later page could bring it back.
-    fn has_expired_leftover(&self, versions: &VersionSet, merged: &VersionSet) -> bool {
+    fn replica_has_expired_value(&self, versions: &VersionSet, merged: &VersionSet) -> bool {
         let is_removed = |dot| {
             merged
                 .siblings()
                 .any(|(of, sibling)| of == dot && sibling.value.is_none())
         };
-        !self.notifiers().is_empty()
+        !self.nodes_that_reported_change().is_empty()
             && versions
                 .siblings()
                 .any(|(dot, sibling)| sibling.value.is_some() && is_removed(dot))
     }
 
     /// True if the local record is corrupt, and every other replica, in every site, has responded since.
-    fn recovers_local_record(&self, cx: &Cx<'_>) -> bool {
+    fn can_recover_corrupt_local(&self, cx: &Cx<'_>) -> bool {
         // A former owner's cleanup may have ended, and nothing would then remove a recovered record.
         self.is_local_suspect
             && self.corruption_id.is_some()
             && cx.cluster.is_owned_here(&self.record_key)
-            && Quorum::all_of(cx.cluster.owners(&self.record_key))
+            && Quorum::requiring_all(cx.cluster.owners(&self.record_key))
                 .is_met(|node| node == cx.cluster.me || self.counts_as_replica(node))
     }
 
@@ -239,7 +241,7 @@ impl ReadOp {
         self.local_repairs = self.local_repairs.saturating_sub(1);
         if self.outdated_repairs > 0 {
             self.outdated_repairs -= 1;
-            return self.wait();
+            return self.wait_for_next_timeout();
         }
         self.on_repair_done(cx, cx.cluster.me)
     }
@@ -250,14 +252,14 @@ impl ReadOp {
             merged, holders, ..
         } = &mut self.phase
         else {
-            return self.wait();
+            return self.wait_for_next_timeout();
         };
         holders.insert(node);
         if !self.repair_quorum.is_met(|node| holders.contains(&node)) {
-            return self.wait();
+            return self.wait_for_next_timeout();
         }
         let merged = std::mem::take(merged);
-        self.end(cx, Ok(&merged))
+        self.finish_read(cx, Ok(&merged))
     }
 
     /// Handles a rejected repair by asking another replica, which may hold the result instead.
@@ -272,7 +274,7 @@ impl ReadOp {
             self.fetch_from_next_replica(cx);
         }
         self.finish_if_full_disks_block_repair(cx)
-            .unwrap_or_else(|| self.wait())
+            .unwrap_or_else(|| self.wait_for_next_timeout())
     }
 
     /// Asks the best replica that has not been asked yet. False if there is none.
@@ -288,21 +290,24 @@ impl ReadOp {
     /// lacks the read's result, it is repaired too.
     pub(super) fn on_copy_while_repairing(&mut self, cx: &mut Cx<'_>, node: NodeId) -> Flow {
         let ReadPhase::Repairing { merged, .. } = &self.phase else {
-            return self.wait();
+            return self.wait_for_next_timeout();
         };
         if !self.is_repairable(node) {
-            return self.wait();
+            return self.wait_for_next_timeout();
         }
-        let copy = self.calls.response(node).and_then(FetchResult::copy);
+        let copy = self
+            .calls
+            .response(node)
+            .and_then(FetchResult::fetched_copy);
         let versions = copy.and_then(FetchedCopy::version_set);
         let holds = |versions: &VersionSet| {
-            versions.includes(merged) && !self.has_expired_leftover(versions, merged)
+            versions.includes(merged) && !self.replica_has_expired_value(versions, merged)
         };
         if versions.is_some_and(holds) {
             return self.on_repair_done(cx, node);
         }
         self.send_repairs(cx, &[node]);
-        self.wait()
+        self.wait_for_next_timeout()
     }
 
     /// Resends the repairs once all replicas have been tried. Messages may have been lost, and a replica that
@@ -330,7 +335,7 @@ impl ReadOp {
         let ReadPhase::Repairing { merged, .. } = &self.phase else {
             return;
         };
-        let record = Record::of(merged.clone());
+        let record = Record::from_version_set(merged.clone());
         let bytes = format::encode(&self.record_key, &record);
         for node in nodes {
             self.repair(cx, *node, &record.version_set, &bytes, true, false);
@@ -345,12 +350,12 @@ impl ReadOp {
     ) -> ErrorBody {
         let rejected = rejections
             .iter()
-            .map(|(node, why)| format!("{}: {why}", cx.cluster.name(*node)));
+            .map(|(node, why)| format!("{}: {why}", cx.cluster.node_name(*node)));
         let mut errors: Vec<String> = rejected.collect();
         let down = self
             .repair_quorum
             .missing_voters(|node| cx.cluster.reaches(node));
-        errors.extend(down.map(|node| format!("{}: unreachable", cx.cluster.name(node))));
+        errors.extend(down.map(|node| format!("{}: unreachable", cx.cluster.node_name(node))));
         let message = format!(
             "replicas of key {} differ, and fewer than {} of {} could be brought up to date in time \
              ({}). Check these replicas, and try again. A lower r may return stale data",
@@ -366,7 +371,7 @@ impl ReadOp {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::versions::tests::sample::{dot_allocator, put};
+    use crate::model::versions::tests::fixtures::{dot_allocator, put};
 
     /// Returns for each response whether its replica is repaired.
     fn repaired<const N: usize>(responses: [Option<&VersionSet>; N]) -> [bool; N] {

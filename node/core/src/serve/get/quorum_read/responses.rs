@@ -8,15 +8,15 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use quorate_ring::NodeId;
 
-use super::{FetchedCopy, ReadOp, call::ReadReply};
+use super::{FetchedCopy, ReadOp, replica_call::ReadReply};
 use crate::{
-    effect::event::Event,
-    message::{ReplicaState, fetch::FetchReply, hint::StoredHints},
+    effect::observability_event::Event,
+    message::{ReplicaKeyState, fetch_record::FetchReply, hint::StoredHints},
     model::versions::VersionSet,
     replica::StoredRecord,
     runtime::{
         context::Cx,
-        operation::{Flow, Operation as _, Reply},
+        operation_table::{Flow, Operation as _, Reply},
     },
     storage::format::{self, Record},
 };
@@ -26,8 +26,8 @@ const STALE_GC_EPOCH_DELAY: Duration = Duration::from_millis(5);
 
 impl ReadOp {
     pub(super) fn on_reply(&mut self, cx: &mut Cx<'_>, reply: Reply) -> Flow {
-        let Some((from, reply)) = self.calls.accept(cx, reply) else {
-            return self.wait();
+        let Some((from, reply)) = self.calls.accept_reply(cx, reply) else {
+            return self.wait_for_next_timeout();
         };
         let gc_epoch = match &reply {
             ReadReply::Record(fetched) => fetched.gc_epoch,
@@ -53,7 +53,7 @@ impl ReadOp {
         let full = request.is_some_and(|request| request.call.wants_full_record());
         if digest && full {
             // This digest is the response to an earlier request. The full record has since been requested.
-            return self.wait();
+            return self.wait_for_next_timeout();
         }
         self.record_latency(cx, from);
         if digest && suspect {
@@ -63,10 +63,12 @@ impl ReadOp {
         }
         let counts = !suspect || self.counts_for_recovery(cx, &state);
         match state {
-            ReplicaState::Absent => self.record_copy(cx, from, FetchedCopy::Absent, counts),
-            ReplicaState::Present(bytes) => {
+            ReplicaKeyState::Absent => {
+                self.record_fetched_copy(cx, from, FetchedCopy::Absent, counts)
+            }
+            ReplicaKeyState::Present(bytes) => {
                 if let Some(stored) = self.find_decoded_record(&bytes) {
-                    return self.record_copy(cx, from, FetchedCopy::Full(stored), counts);
+                    return self.record_fetched_copy(cx, from, FetchedCopy::Full(stored), counts);
                 }
                 match format::decode(&self.record_key, &bytes) {
                     Ok(record) => {
@@ -75,7 +77,7 @@ impl ReadOp {
                         } else {
                             FetchedCopy::Full(Arc::new(StoredRecord::new(record, bytes)))
                         };
-                        self.record_copy(cx, from, copy, counts)
+                        self.record_fetched_copy(cx, from, copy, counts)
                     }
                     Err(_) => {
                         cx.out.event(Event::CorruptMessage { from });
@@ -83,11 +85,13 @@ impl ReadOp {
                     }
                 }
             }
-            ReplicaState::NotModified => match self.cached.clone() {
-                Some(stored) => self.record_copy(cx, from, FetchedCopy::Full(stored), counts),
+            ReplicaKeyState::NotModified => match self.cached.clone() {
+                Some(stored) => {
+                    self.record_fetched_copy(cx, from, FetchedCopy::Full(stored), counts)
+                }
                 None => self.record_failure(cx, from),
             },
-            ReplicaState::Unreadable => {
+            ReplicaKeyState::Unreadable => {
                 self.saw_corruption = true;
                 self.record_failure(cx, from)
             }
@@ -101,17 +105,20 @@ impl ReadOp {
         self.resend_at.insert(outdated, at);
         self.retry_at = self.retry_at.min(at);
         self.wake_at = self.wake_at.min(self.retry_at);
-        self.wait()
+        self.wait_for_next_timeout()
     }
 
     /// True if another replica's suspect record (which may lack versions) counts as a response when this
     /// node recovers its own corrupt record. That is safe because all replicas are asked: a lost
     /// version is on one of them, or nowhere. It is not safe during a ring change, since future owners
     /// are not asked. An unreadable record never counts, since it may become readable later.
-    fn counts_for_recovery(&self, cx: &Cx<'_>, state: &ReplicaState) -> bool {
-        self.is_recovery()
-            && matches!(state, ReplicaState::Present(_))
-            && cx.cluster.second_ring_owners(&self.record_key).is_empty()
+    fn counts_for_recovery(&self, cx: &Cx<'_>, state: &ReplicaKeyState) -> bool {
+        self.is_corruption_recovery()
+            && matches!(state, ReplicaKeyState::Present(_))
+            && cx
+                .cluster
+                .extra_write_ring_owners(&self.record_key)
+                .is_empty()
     }
 
     /// Handles a fallback's response, which holds its hints for the key.
@@ -133,18 +140,18 @@ impl ReadOp {
             }
         }
         if merged.version_vector().is_empty() {
-            return self.record_copy(cx, from, FetchedCopy::Absent, response.complete);
+            return self.record_fetched_copy(cx, from, FetchedCopy::Absent, response.complete);
         }
-        let record = Record::of(merged);
+        let record = Record::from_version_set(merged);
         let bytes = format::encode(&self.record_key, &record);
         let stored = Arc::new(StoredRecord::new(record, bytes));
-        self.record_copy(cx, from, FetchedCopy::Full(stored), response.complete)
+        self.record_fetched_copy(cx, from, FetchedCopy::Full(stored), response.complete)
     }
 
     /// Returns the decoded record of an earlier response with exactly these bytes, to avoid decoding twice.
     fn find_decoded_record(&self, bytes: &Bytes) -> Option<Arc<StoredRecord>> {
         self.full_records()
-            .find(|stored| stored.has_bytes(bytes))
+            .find(|stored| stored.has_same_encoding(bytes))
             .cloned()
     }
 }

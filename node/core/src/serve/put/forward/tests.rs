@@ -15,8 +15,8 @@ use quorate_wire::{
 use super::{DEDUP_ENTRIES_MAX, ForwardDedup};
 use crate::cluster::buckets::tests::ring_for;
 use crate::{
-    message::{ForwardRequest, Message, RpcId, ring::RingMessage},
-    node::fixture::{Fixture, moving_config, node, record_key},
+    message::{ForwardRequest, Message, RpcId, ring_change::RingMessage},
+    node::fixture::{Fixture, node_id, record_key, ring_change_config},
     storage::RecordKey,
 };
 
@@ -26,7 +26,7 @@ struct SentForward {
     id: RpcId,
     write: WriteRequest,
     is_fallback: bool,
-    budget: Duration,
+    time_left: Duration,
 }
 
 fn take_forwards(fixture: &mut Fixture) -> Vec<SentForward> {
@@ -35,19 +35,19 @@ fn take_forwards(fixture: &mut Fixture) -> Vec<SentForward> {
             id,
             write,
             is_fallback,
-            time_left: budget,
+            time_left,
             ..
-        }) => Some((*id, write.clone(), *is_fallback, *budget)),
+        }) => Some((*id, write.clone(), *is_fallback, *time_left)),
         _ => None,
     });
     let taken = taken.into_iter();
     taken
-        .map(|(to, (id, write, is_fallback, budget))| SentForward {
+        .map(|(to, (id, write, is_fallback, time_left))| SentForward {
             to,
             id,
             write,
             is_fallback,
-            budget,
+            time_left,
         })
         .collect()
 }
@@ -56,7 +56,7 @@ fn take_forwards(fixture: &mut Fixture) -> Vec<SentForward> {
 /// message with which the node has forwarded the put.
 fn start_forwarded_put() -> (Fixture, u64, SentForward) {
     let mut fixture = Fixture::new(5);
-    let key = fixture.key(false);
+    let key = fixture.key_by_ownership(false);
     let put = fixture.put(&key, |_| {});
     let first = take_forwards(&mut fixture).remove(0);
     (fixture, put, first)
@@ -107,9 +107,9 @@ fn with_strong(n: u8) -> Fixture {
         ..BucketOptions::default()
     };
     catalogue
-        .create(node(2), "strong", &options, &ring_for(3))
+        .create(node_id(2), "strong", &options, &ring_for(3))
         .unwrap();
-    fixture.adopt(
+    fixture.adopt_config(
         &fixture
             .config()
             .with_buckets(catalogue.to_bytes().into(), String::new()),
@@ -135,15 +135,15 @@ fn strong_key(fixture: &Fixture, meets: impl Fn(&[NodeId]) -> bool) -> String {
 fn strong_write_abandoned_by_last_owner_waits_for_next_ring() {
     for switches in [true, false] {
         let mut fixture = with_strong(1);
-        let change = moving_config(&fixture.config(), &[1, 2, 3, 4]);
-        fixture.adopt(&change);
-        let key = strong_key(&fixture, |owners| owners[0] == node(5));
+        let change = ring_change_config(&fixture.config(), &[1, 2, 3, 4]);
+        fixture.adopt_config(&change);
+        let key = strong_key(&fixture, |owners| owners[0] == node_id(5));
         let put = fixture.put(&key, |write| "strong".clone_into(&mut write.bucket));
         let first = take_forwards(&mut fixture).remove(0);
         reject(&mut fixture, &first, ErrorCode::UnknownOutcome);
-        assert!(fixture.reply(put).is_none());
+        assert!(fixture.reply_for(put).is_none());
         if switches {
-            fixture.adopt(&change.switch_reads(|_| NodeUuid::ANY));
+            fixture.adopt_config(&change.switch_reads_to_new_ring(|_| NodeUuid::ANY));
             fixture.advance_ms(1);
             let next = take_forwards(&mut fixture).remove(0);
             assert!(next.to != first.to && next.write.retry);
@@ -219,7 +219,7 @@ fn resent_strong_write_rejection_is_final_only_if_stored() {
             fixture.advance_ms(2_000);
             let last = take_forwards(&mut fixture).pop().unwrap();
             reject(&mut fixture, &first, code);
-            assert_eq!(fixture.reply(put), None, "a later attempt may succeed");
+            assert_eq!(fixture.reply_for(put), None, "a later attempt may succeed");
             let error = ErrorBody {
                 definite,
                 ..ErrorBody::new(code, "no")
@@ -244,7 +244,7 @@ fn unknown_outcome_keeps_the_cause_of_a_rejection_but_not_its_outcome() {
         fixture.advance_ms(2_000);
         let last = take_forwards(&mut fixture).pop().unwrap();
         respond(&mut fixture, &last, Response::Error(rejection));
-        let Some(Response::Error(error)) = fixture.reply(put) else {
+        let Some(Response::Error(error)) = fixture.reply_for(put) else {
             panic!("the write has not failed");
         };
         assert_eq!(error.code, ErrorCode::UnknownOutcome);
@@ -267,12 +267,12 @@ fn forward_to_unresponsive_replicas_has_unknown_outcome() {
 fn fallback_coordinates_when_all_replicas_are_down() {
     let mut fixture = Fixture::new(5);
     let cluster = &fixture.node.shared.cluster;
-    let fallback = |record_key: &RecordKey| cluster.fallbacks_for(record_key, node(1))[0];
-    let key = fixture.key_with(|record_key, owners| {
-        !owners.contains(&node(1)) && fallback(record_key) != node(1)
+    let fallback = |record_key: &RecordKey| cluster.fallbacks_for(record_key, node_id(1))[0];
+    let key = fixture.find_key(|record_key, owners| {
+        !owners.contains(&node_id(1)) && fallback(record_key) != node_id(1)
     });
     let fallback = fallback(&record_key(cluster, &key));
-    for peer in (2..=5).map(node).filter(|peer| *peer != fallback) {
+    for peer in (2..=5).map(node_id).filter(|peer| *peer != fallback) {
         fixture.stop_peer(peer);
     }
     let strict = fixture.put(&key, |write| write.sloppy = Some(false));
@@ -297,7 +297,7 @@ fn stale_epoch_forwards_back_off_and_time_out_as_not_applied() {
     let (mut fixture, put, first) = start_forwarded_put();
     reject_as_stale(&mut fixture, &first);
     let mut attempts = 0;
-    while fixture.reply(put).is_none() {
+    while fixture.reply_for(put).is_none() {
         fixture.advance_ms(5);
         for attempt in take_forwards(&mut fixture) {
             reject_as_stale(&mut fixture, &attempt);
@@ -316,13 +316,15 @@ fn coordinator_timeout_error_reaches_client() {
             let key = strong_key(&fixture, |_| true);
             fixture.put(&key, |write| "strong".clone_into(&mut write.bucket))
         } else {
-            fixture.put(&fixture.key(false), |write| write.sloppy = Some(false))
+            fixture.put(&fixture.key_by_ownership(false), |write| {
+                write.sloppy = Some(false)
+            })
         };
         let first = take_forwards(&mut fixture).remove(0);
-        fixture.advance_ms(u64::try_from(first.budget.as_millis()).unwrap() + 10);
+        fixture.advance_ms(u64::try_from(first.time_left.as_millis()).unwrap() + 10);
         let error = Response::Error(ErrorBody::new(ErrorCode::UnknownOutcome, "n9: no response"));
         respond(&mut fixture, &first, error.clone());
-        assert_eq!(fixture.reply(put), Some(&error));
+        assert_eq!(fixture.reply_for(put), Some(&error));
     }
 }
 
@@ -348,7 +350,7 @@ fn later_rejections_leave_outstanding_attempt_unknown() {
     let put = fixture.put(&key, |write| "strong".clone_into(&mut write.bucket));
     let first = take_forwards(&mut fixture).remove(0);
     let mut was_asked_again = false;
-    while fixture.reply(put).is_none() {
+    while fixture.reply_for(put).is_none() {
         fixture.advance_ms(5);
         for attempt in take_forwards(&mut fixture) {
             was_asked_again |= attempt.to == first.to;
@@ -362,20 +364,20 @@ fn later_rejections_leave_outstanding_attempt_unknown() {
 #[test]
 fn forward_dedup_distinguishes_duplicates_from_retries() {
     let mut forward_dedup = ForwardDedup::default();
-    let node = NodeId::of_name("n1");
-    let budget = Duration::from_millis(20);
-    assert!(forward_dedup.is_new(node, RpcId(1), budget));
-    assert!(!forward_dedup.is_new(node, RpcId(1), budget));
-    assert!(forward_dedup.is_new(node, RpcId(1), budget / 2));
-    assert!(forward_dedup.is_new(NodeId::of_name("n2"), RpcId(1), budget));
+    let node = NodeId::from_name("n1");
+    let time_left = Duration::from_millis(20);
+    assert!(forward_dedup.is_first_delivery(node, RpcId(1), time_left));
+    assert!(!forward_dedup.is_first_delivery(node, RpcId(1), time_left));
+    assert!(forward_dedup.is_first_delivery(node, RpcId(1), time_left / 2));
+    assert!(forward_dedup.is_first_delivery(NodeId::from_name("n2"), RpcId(1), time_left));
 }
 
 #[test]
 fn forward_dedup_size_is_bounded() {
     let mut forward_dedup = ForwardDedup::default();
-    let node = NodeId::of_name("n1");
+    let node = NodeId::from_name("n1");
     for id in 0..10_000 {
-        assert!(forward_dedup.is_new(node, RpcId(id), Duration::ZERO));
+        assert!(forward_dedup.is_first_delivery(node, RpcId(id), Duration::ZERO));
     }
     assert_eq!(forward_dedup.seen_ids.len(), DEDUP_ENTRIES_MAX);
     assert_eq!(forward_dedup.order.len(), DEDUP_ENTRIES_MAX);
@@ -385,14 +387,14 @@ fn forward_dedup_size_is_bounded() {
 #[test]
 fn forward_omits_issue_time_while_clocks_disagree() {
     let mut fixture = Fixture::new(4);
-    let key = fixture.key(false);
+    let key = fixture.key_by_ownership(false);
     fixture.put(&key, |_| ());
     assert_ne!(take_forwards(&mut fixture)[0].write.issued_ms, 0);
     let now = fixture.now;
     for peer in 2..=4 {
         let wall_ms = now.wall_ms + 60_000 * peer as u64;
         let clock = &mut fixture.node.shared.clock;
-        clock.record_peer_clock(node(peer), wall_ms, now);
+        clock.record_peer_clock(node_id(peer), wall_ms, now);
     }
     fixture.put(&key, |_| ());
     assert_eq!(take_forwards(&mut fixture)[0].write.issued_ms, 0);

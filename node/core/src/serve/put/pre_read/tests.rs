@@ -8,18 +8,18 @@ use quorate_wire::BucketInfo;
 
 use super::*;
 use crate::{
-    cluster::{buckets::Bucket, owners::SiteScope},
+    cluster::{buckets::Bucket, key_owners::QuorumSiteScope},
     model::{
         quorum::Quorum,
         versions::{
             Context, RetryStatus,
             mode::document::edit::{Edit, EditKind},
-            tests::sample::op,
+            tests::fixtures::op,
         },
     },
     replica::OpHandle,
     runtime::context::Origin,
-    serve::{put::timing::WriteTiming, validate::EventualWrite},
+    serve::{put::timestamp_and_expiry::WriteTiming, validate::EventualWrite},
     storage::{BucketId, RecordKey},
 };
 
@@ -28,7 +28,7 @@ fn plan(effect: WriteEffect, w: u8, change: impl FnOnce(&mut Coordinator)) -> Pr
     let nodes = &[1, 2, 3].map(NodeId::new);
     let (id, handle, node) = (BucketId(1), OpHandle(1), nodes[0]);
     let (rpc, info) = (handle.first_rpc_id(), Arc::new(bucket()));
-    let threshold = Threshold::count(w, 0);
+    let threshold = Threshold::from_counts(w, 0);
     let mut coordinator = Coordinator {
         handle,
         origin: Origin::Peer { node, rpc },
@@ -50,11 +50,11 @@ fn plan(effect: WriteEffect, w: u8, change: impl FnOnce(&mut Coordinator)) -> Pr
             guard: None,
         },
         role: CoordinatorRole::Owner,
-        scope: SiteScope {
+        scope: QuorumSiteScope {
             entry_node: node,
             count: 2,
         },
-        quorum: Quorum::in_sites(
+        quorum: Quorum::required_in_each_site(
             threshold,
             [SiteOwners {
                 site: "a",
@@ -88,15 +88,15 @@ fn overlapping(sites: u8) -> ReadPlan {
     }
 }
 
-fn patch(is_unread_removal: bool) -> (WriteEffect, ReadPlan) {
+fn patch(removes_without_context: bool) -> (WriteEffect, ReadPlan) {
     let edit = Edit {
         kind: EditKind::Patch,
         sets_expiry: false,
-        removes_without_context: is_unread_removal,
+        removes_without_context,
         bytes_max: 1,
         fields_max: 1,
     };
-    let threshold = Threshold::read(&bucket(), None, Some(is_unread_removal.into()));
+    let threshold = Threshold::for_read(&bucket(), None, Some(removes_without_context.into()));
     (
         WriteEffect::EditDocument(edit),
         ReadPlan {

@@ -18,15 +18,15 @@ pub(crate) struct Acks(LiteMap<NodeId, Ack>);
 
 impl Acks {
     /// Whether the acknowledgements satisfy both W and PW.
-    pub(super) fn satisfy(&self, quorum: &Quorum) -> bool {
+    pub(super) fn satisfy_quorum(&self, quorum: &Quorum) -> bool {
         debug_assert!(
-            self.nodes()
-                .all(|node| self.has_replica(node) == quorum.has_voter(node)),
+            self.acknowledging_nodes()
+                .all(|node| self.has_replica_ack(node) == quorum.has_voter(node)),
             "only replicas count as replicas, and only other nodes as fallbacks"
         );
-        let stored = |node| self.has_replica(node);
-        let hinted: Nodes = self.hints().map(|(_, owner)| owner).collect();
-        let is_met = quorum.is_met_with(stored, SloppyFallbacks::Replacing(&hinted));
+        let stored = |node| self.has_replica_ack(node);
+        let hinted: Nodes = self.hint_holders().map(|(_, owner)| owner).collect();
+        let is_met = quorum.is_met_with_fallbacks(stored, SloppyFallbacks::Replacing(&hinted));
         debug_assert!(
             !is_met || quorum.has_enough_primaries(stored),
             "a hint never satisfies PW"
@@ -43,7 +43,7 @@ impl Acks {
         self.0.retain(|node, ack| keep(*node, *ack));
     }
 
-    pub(crate) fn has_replica(&self, node: NodeId) -> bool {
+    pub(crate) fn has_replica_ack(&self, node: NodeId) -> bool {
         matches!(self.0.get(&node), Some(Ack::Replica { .. }))
     }
 
@@ -56,7 +56,7 @@ impl Acks {
     }
 
     /// Returns each fallback that has a hint, with the replica for which the hint is meant.
-    pub(crate) fn hints(&self) -> impl Iterator<Item = (NodeId, NodeId)> {
+    pub(crate) fn hint_holders(&self) -> impl Iterator<Item = (NodeId, NodeId)> {
         self.0.iter().filter_map(|(node, ack)| match ack {
             Ack::Replica { .. } => None,
             Ack::Hint { owner } => Some((*node, *owner)),
@@ -64,7 +64,7 @@ impl Acks {
     }
 
     /// Returns all nodes that have stored the write, as a record or as a hint.
-    pub(crate) fn nodes(&self) -> impl Iterator<Item = NodeId> {
+    pub(crate) fn acknowledging_nodes(&self) -> impl Iterator<Item = NodeId> {
         self.0.keys().copied()
     }
 

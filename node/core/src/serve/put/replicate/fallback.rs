@@ -16,16 +16,17 @@
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 
-use super::{Replication, is_overload, routes::can_add_zone};
+use super::{Replication, is_transient_rejection, site_routing::may_get_ack_from_new_zone};
 use crate::{
-    cluster::is_ring_member, effect::event::Event, model::quorum::Nodes, runtime::context::Cx,
+    cluster::is_ring_member, effect::observability_event::Event, model::quorum::Nodes,
+    runtime::context::Cx,
 };
 
 impl Replication {
     /// Sends a hint for the replica `owner` to an unused fallback, in the zone with the fewest copies.
     fn send_to_next_fallback(&mut self, cx: &mut Cx<'_>, owner: NodeId) {
         let free = |node: &NodeId| !self.fallbacks.contains_key(node) && *node != cx.cluster.me;
-        let copies = self.expected_copies(cx);
+        let copies = self.nodes_expected_to_store(cx);
         if let Some(holder) = self.routes.best_fallback(cx.cluster, owner, &copies, free) {
             self.send_to_fallback(cx, holder, owner);
         }
@@ -64,13 +65,18 @@ impl Replication {
             }
         }
         // Once W is reached, only PW can be lacking, and no fallback helps with that.
-        if self.acks.satisfy(&self.quorum.without_primaries()) && self.zone_deadline.is_none() {
+        if self
+            .acks
+            .satisfy_quorum(&self.quorum.without_primary_minimum())
+            && self.zone_deadline.is_none()
+        {
             return;
         }
         for node in unresponsive {
             match self.fallbacks.get(&node).copied() {
                 None => self.ensure_fallback(cx, node),
-                Some(owner) if self.acks.has_replica(owner) || self.acks.has_hint_for(owner) => {}
+                Some(owner)
+                    if self.acks.has_replica_ack(owner) || self.acks.has_hint_for(owner) => {}
                 Some(owner) => self.send_to_next_fallback(cx, owner),
             }
         }
@@ -92,9 +98,9 @@ impl Replication {
         let is_spare = |&(holder, owner): &(NodeId, NodeId)| {
             // A fallback that has left the ring still delivers its old hint, but accepts no new hint.
             let takes_hints = holder != cx.cluster.me && is_ring_member(&cx.cluster.config, holder);
-            takes_hints && self.acks.has_replica(owner)
+            takes_hints && self.acks.has_replica_ack(owner)
         };
-        let Some((holder, _)) = self.acks.hints().find(is_spare) else {
+        let Some((holder, _)) = self.acks.hint_holders().find(is_spare) else {
             return;
         };
         // Collect the replicas for which an acknowledgement may still come, from them or from their
@@ -106,7 +112,7 @@ impl Replication {
             .map(|(node, _)| *self.fallbacks.get(node).unwrap_or(node))
             .collect();
         let lacking = self.pending.iter().find(|(node, copy)| {
-            let is_overloaded = copy.limit.is_some_and(is_overload);
+            let is_overloaded = copy.limit.is_some_and(is_transient_rejection);
             let is_unresponsive = self.quorum.has_voter(**node) && !is_overloaded;
             let is_near = cx.cluster.site_of(**node) == cx.cluster.site_of(holder);
             is_unresponsive && is_near && !awaited.contains(node) && !self.acks.has_hint_for(**node)
@@ -116,7 +122,7 @@ impl Replication {
         };
         // Change the message id, so that a duplicate acknowledgement of the fallback's first hint
         // does not count for the second. The pending copies are resent with the new id.
-        self.routes.rpc = self.routes.rpc.next_round();
+        self.routes.rpc = self.routes.rpc.next_round_id();
         for node in self.pending.keys() {
             self.send_record(cx, *node);
         }
@@ -126,18 +132,21 @@ impl Replication {
 
     /// Returns the nodes that have the record or should soon have it. Nodes that have timed out are omitted,
     /// even if they seem reachable.
-    fn expected_copies(&self, cx: &Cx<'_>) -> Nodes {
+    fn nodes_expected_to_store(&self, cx: &Cx<'_>) -> Nodes {
         let awaited = self.pending.iter().filter_map(|(&node, copy)| {
             (copy.fallback_at.is_some() && cx.cluster.reaches(node)).then_some(node)
         });
-        let stored = self.acks.nodes().filter(|node| *node != cx.cluster.me);
+        let stored = self
+            .acks
+            .acknowledging_nodes()
+            .filter(|node| *node != cx.cluster.me);
         awaited.chain(stored).chain([cx.cluster.me]).collect()
     }
 
     /// True if a write that has met its quorum should wait for a copy in another zone. It waits at most
     /// `replica_timeout_max`, or a quarter of its remaining time.
     pub(super) fn awaits_another_zone(&mut self, cx: &Cx<'_>) -> bool {
-        if self.fallbacks.is_empty() || self.quorum.is_met(|node| self.acks.has_replica(node)) {
+        if self.fallbacks.is_empty() || self.quorum.is_met(|node| self.acks.has_replica_ack(node)) {
             return false;
         }
         let awaited = self.pending.iter().filter(|(node, copy)| {
@@ -146,7 +155,7 @@ impl Replication {
         });
         // Include this node, whose own disk write may still be pending.
         let awaited = awaited.map(|(node, _)| *node).chain([cx.cluster.me]);
-        if !can_add_zone(cx.cluster, &self.acks, self.quorum.votes_needed(), awaited) {
+        if !may_get_ack_from_new_zone(cx.cluster, &self.acks, self.quorum.votes_needed(), awaited) {
             return false;
         }
         let now = cx.now.mono;

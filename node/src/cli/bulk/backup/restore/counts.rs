@@ -29,7 +29,7 @@ pub(super) struct RestoreCounts {
 
 impl RestoreCounts {
     /// Counts the result of restoring one record, and returns the record's size in bytes.
-    pub(super) fn record(
+    pub(super) fn count_result(
         &mut self,
         written: Result<(BulkRecord, Result<RecordResult, Failure>), tokio::task::JoinError>,
         totals: &mut BackupTotals,
@@ -43,7 +43,7 @@ impl RestoreCounts {
             Ok(RecordResult::KeptExisting) => self.kept_existing += 1,
             Ok(RecordResult::Expired) => {
                 self.expired += 1;
-                return Ok(record.bytes());
+                return Ok(record.size_bytes());
             }
             Err(failure)
                 if matches!(failure.code, ErrorCode::Denied | ErrorCode::UnknownBucket) =>
@@ -51,7 +51,7 @@ impl RestoreCounts {
                 return Err(failure);
             }
             Err(failure) => {
-                let bytes = record.bytes();
+                let bytes = record.size_bytes();
                 self.failure_count += 1;
                 if self.failed.len() < LISTED_KEYS_MAX {
                     self.failed.push((record.key, failure));
@@ -59,11 +59,11 @@ impl RestoreCounts {
                 return Ok(bytes);
             }
         }
-        totals.count(&record);
-        Ok(record.bytes())
+        totals.count_record(&record);
+        Ok(record.size_bytes())
     }
 
-    pub(super) fn json(&self, name: &str) -> serde_json::Value {
+    pub(super) fn to_json(&self, name: &str) -> serde_json::Value {
         let failed = self.failed.iter().map(|(key, failure)| {
             let mut json = view::json(BucketKeyView::new(name, key));
             json["code"] = json!(failure.code.as_str());

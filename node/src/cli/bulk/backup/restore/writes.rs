@@ -10,16 +10,16 @@ use crate::cli::{
     bulk::{
         backup::totals::BackupTotals,
         batcher::KEYS_IN_PROGRESS,
-        checkpoint::Checkpoint,
+        progress_counters::BulkTally,
         record::{BulkRecord, RecordResult, RecordWriter},
-        tally::BulkTally,
+        restore_marker::Checkpoint,
         write_batches::{BatchCandidate, BatchResult, BatchWriter, CHUNK_BYTES},
     },
     failure::Failure,
 };
 
 /// The maximum total size of the records in flight as individual writes.
-const SINGLE_BYTES_MAX: u64 = 64 << 20;
+const UNBATCHED_IN_FLIGHT_BYTES: u64 = 64 << 20;
 
 /// The records that have been read from the backup, but whose writes have not finished.
 pub(super) struct RestoreWrites<'a> {
@@ -65,12 +65,12 @@ impl<'a> RestoreWrites<'a> {
         self.chunk_bytes += record.memory_bytes();
         self.chunk.push(record);
         if self.chunk_bytes >= CHUNK_BYTES {
-            self.end_chunk(counts, totals).await?;
+            self.await_chunk_writes(counts, totals).await?;
             let has_huge_record = self.chunk_bytes > 2 * CHUNK_BYTES;
-            self.begin_chunk();
+            self.start_chunk_writes();
             if has_huge_record {
                 // Finish the huge record before reading ahead, which could double the memory use.
-                self.end_chunk(counts, totals).await?;
+                self.await_chunk_writes(counts, totals).await?;
             }
         }
         Ok(())
@@ -88,7 +88,7 @@ impl<'a> RestoreWrites<'a> {
             yield_now().await;
             // Start retries without waiting for a full chunk: replicas deduplicate only for a limited time.
             let ended = self.batch_task.try_join_next();
-            self.collect_batches(ended, counts, totals).await?;
+            self.handle_batch_results(ended, counts, totals).await?;
         }
         Ok(())
     }
@@ -99,16 +99,16 @@ impl<'a> RestoreWrites<'a> {
         counts: &mut RestoreCounts,
         totals: &mut BackupTotals,
     ) -> Result<(), Failure> {
-        self.end_chunk(counts, totals).await?;
-        self.begin_chunk();
-        self.end_chunk(counts, totals).await?;
+        self.await_chunk_writes(counts, totals).await?;
+        self.start_chunk_writes();
+        self.await_chunk_writes(counts, totals).await?;
         while let Some(written) = self.single_writes.join_next().await {
-            counts.record(written, totals)?;
+            counts.count_result(written, totals)?;
         }
         Ok(())
     }
 
-    fn begin_chunk(&mut self) {
+    fn start_chunk_writes(&mut self) {
         let records = std::mem::take(&mut self.chunk);
         self.chunk_bytes = 0;
         let (writer, tally) = (self.writer.clone(), self.tally.clone());
@@ -136,17 +136,17 @@ impl<'a> RestoreWrites<'a> {
     }
 
     /// Waits for the write batches of the previous chunk, and processes their results.
-    async fn end_chunk(
+    async fn await_chunk_writes(
         &mut self,
         counts: &mut RestoreCounts,
         totals: &mut BackupTotals,
     ) -> Result<(), Failure> {
         let ended = self.batch_task.join_next().await;
-        self.collect_batches(ended, counts, totals).await
+        self.handle_batch_results(ended, counts, totals).await
     }
 
     /// Counts the records that a chunk's batches wrote, and starts an individual write for each other record.
-    async fn collect_batches(
+    async fn handle_batch_results(
         &mut self,
         ended: Option<Result<Vec<(BulkRecord, BatchResult)>, JoinError>>,
         counts: &mut RestoreCounts,
@@ -161,28 +161,28 @@ impl<'a> RestoreWrites<'a> {
         results.sort_by_key(|(_, result)| *result == BatchResult::Pending(None));
         for (record, result) in results {
             let BatchResult::Pending(retry_id) = result else {
-                counts.record(Ok((record, Ok(RecordResult::Added))), totals)?;
+                counts.count_result(Ok((record, Ok(RecordResult::Added))), totals)?;
                 continue;
             };
-            self.single_bytes += record.bytes();
+            self.single_bytes += record.size_bytes();
             let (writer, checkpoint, tally) = (
                 self.writer.clone(),
                 self.checkpoint.clone(),
                 self.tally.clone(),
             );
             self.single_writes.spawn(async move {
-                let outcome = writer.run(&record, retry_id, &tally).await;
+                let outcome = writer.write_record(&record, retry_id, &tally).await;
                 if let Err(failure) = &outcome {
-                    checkpoint.note_failure(failure);
+                    checkpoint.keep_if_transient_failure(failure);
                 }
                 tally.add_done(1);
                 (record, outcome)
             });
             while (self.single_writes.len() >= usize::from(KEYS_IN_PROGRESS)
-                || self.single_bytes >= SINGLE_BYTES_MAX)
+                || self.single_bytes >= UNBATCHED_IN_FLIGHT_BYTES)
                 && let Some(written) = self.single_writes.join_next().await
             {
-                self.single_bytes -= counts.record(written, totals)?;
+                self.single_bytes -= counts.count_result(written, totals)?;
             }
         }
         Ok(())

@@ -21,7 +21,7 @@ pub(crate) enum CounterExpiry {
 }
 
 impl CounterExpiry {
-    fn apply_to(self, increment: Put) -> Put {
+    fn set_expiry_on(self, increment: Put) -> Put {
         match self {
             Self::BucketTtl => increment,
             Self::At(None) => increment.never_expires(),
@@ -47,10 +47,10 @@ impl RecordWriter {
             .increment(&record.key.key, sum)
             .sort(&record.key.sort)
             .sloppy(false);
-        let create = expiry.apply_to(add.clone().if_absent());
+        let create = expiry.set_expiry_on(add.clone().if_absent());
         let mut result = RecordResult::Added;
         loop {
-            let got = self.read(record, backoff).await?;
+            let got = self.read_stored_record(record, backoff).await?;
             // Skip an equal counter only before any delete was sent, as that delete may still take effect.
             if result == RecordResult::Added && !got.siblings.is_empty() {
                 if self.counter_matches(&got, sum, expiry) {

@@ -64,7 +64,7 @@ impl Default for PersistedHashes {
 
 impl PersistedHashes {
     /// Stops trusting the stored hashes, and schedules the deletion of their seal.
-    pub(super) fn invalidate_seal(&mut self) {
+    pub(super) fn distrust_stored_hashes(&mut self) {
         self.is_seal_invalid = true;
         self.sealed_buckets = None;
         if let Some(pending_save) = &mut self.pending_save {
@@ -74,7 +74,7 @@ impl PersistedHashes {
 
     /// True if a write to this bucket may store the hash of its leaf. The seal must list that bucket, and any
     /// other that may have records in the leaf. Otherwise a restart would not notice that one was dropped.
-    pub(super) fn seal_covers(&self, bucket: BucketId) -> bool {
+    pub(super) fn may_persist_for_bucket(&self, bucket: BucketId) -> bool {
         let next = self
             .pending_save
             .as_ref()

@@ -22,9 +22,8 @@ use bytes::Bytes;
 use quorate_ring::{NodeUuid, Placement};
 
 use super::{
-    MerkleForest,
+    MerkleForest, bucket_stays_in_trie,
     persisted_hashes::{BATCH_LEAVES, PendingSave},
-    stays_in_trie,
 };
 use crate::{
     cluster::buckets::Catalogue,
@@ -34,11 +33,11 @@ use crate::{
     replica::{LocalRecord, RecordChange, RecordWrite, Replica},
     runtime::{
         context::Cx,
-        derived_tables::{BACKOFF, DerivedTable, MaintenanceStep, Trigger},
+        derived_tables::{BACKOFF, DerivedTable, MaintenanceStep, MaintenanceTrigger},
     },
     storage::{
         ScanBounds, ScanResult, Table, Write,
-        gap::RecordLoss,
+        lost_range::RecordLoss,
         merkle_format::{self, TreeRow},
         merkle_trie::{Depth, LeafRange},
     },
@@ -50,7 +49,7 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
 impl DerivedTable for MerkleForest {
     fn configure(&mut self, cx: &Cx<'_>) {
-        self.set_depth(cx.cluster.tree_depth(), cx.replica);
+        self.set_depth(cx.cluster.merkle_tree_depth(), cx.replica);
         let buckets = self.placements.len();
         self.on_catalogue_changed(&cx.cluster.catalogue);
         if self.placements.len() < buckets {
@@ -86,7 +85,7 @@ impl DerivedTable for MerkleForest {
                     .iter()
                     .flatten()
                     .filter(|(changed, _)| *changed == placement);
-                let hash = of_trie.fold(trie.leaf(leaf), |hash, (_, change)| {
+                let hash = of_trie.fold(trie.leaf_hash(leaf), |hash, (_, change)| {
                     hash.wrapping_add(*change)
                 });
                 (placement, hash)
@@ -107,7 +106,7 @@ impl DerivedTable for MerkleForest {
             RecordLoss::Gap(gap) if self.is_restoring() => {
                 self.persisted.lost_ranges.push((gap.first, gap.last));
             }
-            RecordLoss::Gap(gap) => self.rescan_lost(gap.first, gap.last),
+            RecordLoss::Gap(gap) => self.rescan_lost_range(gap.first, gap.last),
             RecordLoss::Quarantine => {
                 *self = Self::new(
                     &cluster.context_key,
@@ -132,31 +131,31 @@ impl DerivedTable for MerkleForest {
     fn maintain(
         &mut self,
         cx: &mut Cx<'_>,
-        trigger: Trigger<'_>,
+        trigger: MaintenanceTrigger<'_>,
         busy: Duration,
     ) -> MaintenanceStep {
         match trigger {
-            Trigger::Due => match self.persisted.restore_from.clone() {
+            MaintenanceTrigger::Due => match self.persisted.restore_from.clone() {
                 Some(from) => MaintenanceStep::Scan(
                     Table::Trees,
                     ScanBounds::new(
                         from,
-                        Bytes::from_static(merkle_format::SECTIONS_START),
+                        Bytes::from_static(merkle_format::COLLECTION_SECTION_PREFIX),
                         BATCH_LEAVES,
                         PAGE_BYTES,
                     ),
                 ),
                 None => MaintenanceStep::Write(self.save_outdated_hashes(cx.replica)),
             },
-            Trigger::Scanned { page, more } => {
+            MaintenanceTrigger::Scanned { page, more } => {
                 self.restore_hash_page(page, more, &cx.cluster.catalogue);
                 // A bucket may have been dropped since the first page, which lists the buckets, was read.
                 self.on_catalogue_changed(&cx.cluster.catalogue);
                 // Restoring gets half of the time even on a busy node, because comparisons wait for it.
                 MaintenanceStep::Wait(busy)
             }
-            Trigger::Written => MaintenanceStep::Wait(self.on_hashes_saved()),
-            Trigger::Rejected => {
+            MaintenanceTrigger::Written => MaintenanceStep::Wait(self.on_hashes_saved()),
+            MaintenanceTrigger::Rejected => {
                 for leaf in self
                     .persisted
                     .pending_save
@@ -183,7 +182,7 @@ impl MerkleForest {
             self.persisted.outdated.insert(self.depth.leaf_of(token));
             self.persisted.outdated.insert(depth.leaf_of(token));
         }
-        self.persisted.invalidate_seal();
+        self.persisted.distrust_stored_hashes();
         self.depth = depth;
         self.unknown_buckets = None;
         self.unhashed_leaves = LeafSet::default();
@@ -195,7 +194,7 @@ impl MerkleForest {
 
     /// Schedules a rescan of the non-empty leaves in this token range. Most leaves of a deep tree are empty,
     /// and so cannot have lost records.
-    fn rescan_lost(&mut self, first: u64, last: u64) {
+    fn rescan_lost_range(&mut self, first: u64, last: u64) {
         let span = LeafRange {
             first: self.depth.leaf_of(first),
             end: self.depth.leaf_of(last.max(first)) + 1,
@@ -211,13 +210,13 @@ impl MerkleForest {
     }
 
     /// Takes a batch of leaves left over from an earlier, deeper tree. They must be deleted on disk.
-    fn take_surplus_leaves(&mut self) -> Vec<u32> {
+    fn take_leaves_of_old_depth(&mut self) -> Vec<u32> {
         let surplus = LeafRange {
-            first: self.depth.leaves(),
-            end: Depth::MAX.leaves(),
+            first: self.depth.leaf_count(),
+            end: Depth::MAX.leaf_count(),
         };
         let outdated = &mut self.persisted.outdated;
-        let marker_sequence =
+        let outdated_leaves =
             std::iter::successors(outdated.first_at_or_after(surplus.first), |leaf| {
                 outdated.first_at_or_after(leaf + 1)
             });
@@ -225,14 +224,14 @@ impl MerkleForest {
             .tries
             .values()
             .flat_map(|trie| trie.nonzero_leaves(surplus));
-        let leaves: Vec<u32> = marker_sequence
+        let leaves: Vec<u32> = outdated_leaves
             .chain(used.map(|(leaf, _)| leaf))
             .take(BATCH_LEAVES / 2)
             .collect();
         for leaf in &leaves {
             outdated.remove(*leaf);
             for (_, trie) in &mut self.tries {
-                trie.set(*leaf, 0);
+                trie.set_leaf_hash(*leaf, 0);
             }
         }
         leaves
@@ -251,23 +250,26 @@ impl MerkleForest {
         catalogue: &Catalogue,
     ) {
         for (key, value) in items.iter().flatten() {
-            match merkle_format::parse(key, value) {
-                Some(TreeRow::Seal(check, buckets)) if self.is_seal_current(check) => {
+            match merkle_format::parse_tree_row(key, value) {
+                Some(TreeRow::Seal(check, buckets)) if self.is_validity_seal_current(check) => {
                     let replicas = buckets.into_iter().map(|(id, placement)| {
                         let id = BucketId(id);
-                        stays_in_trie(catalogue, id, placement).then_some((id, placement))
+                        bucket_stays_in_trie(catalogue, id, placement).then_some((id, placement))
                     });
                     // A changed placement invalidates the seal: the bucket's records are in the wrong trie.
                     self.persisted.sealed_buckets = replicas.collect();
                     self.persisted.is_seal_invalid = self.persisted.sealed_buckets.is_none();
                 }
-                Some(TreeRow::Leaf(leaf, hashes)) if leaf < Depth::MAX.leaves() => {
+                Some(TreeRow::Leaf(leaf, hashes)) if leaf < Depth::MAX.leaf_count() => {
                     if hashes.is_empty() {
                         self.unhashed_leaves.insert(leaf);
                         self.persisted.outdated.insert(leaf);
                     }
                     for (placement, hash) in hashes {
-                        self.tries.entry(placement).or_default().set(leaf, hash);
+                        self.tries
+                            .entry(placement)
+                            .or_default()
+                            .set_leaf_hash(leaf, hash);
                     }
                 }
                 Some(TreeRow::Seal(..) | TreeRow::Leaf(..)) | None => {}
@@ -282,14 +284,14 @@ impl MerkleForest {
         }
         if last.is_err() {
             self.persisted.has_unreadable = true;
-            self.persisted.invalidate_seal();
+            self.persisted.distrust_stored_hashes();
         }
         for (first, last) in std::mem::take(&mut self.persisted.lost_ranges) {
-            self.rescan_lost(first, last);
+            self.rescan_lost_range(first, last);
         }
         self.unhashed_leaves.remove_span(LeafRange {
-            first: self.depth.leaves(),
-            end: Depth::MAX.leaves(),
+            first: self.depth.leaf_count(),
+            end: Depth::MAX.leaf_count(),
         });
         self.persisted.restore_from = None;
         let Some(sealed) = &self.persisted.sealed_buckets else {
@@ -297,14 +299,17 @@ impl MerkleForest {
             return;
         };
         self.placements.clone_from(sealed);
-        self.built_until = self.depth.leaves();
+        self.built_until = self.depth.leaf_count();
         // Until a leaf without a stored hash is rescanned, give it a hash that no peer can have, so
         // that it never compares as equal.
         let mut next = self.unhashed_leaves.first_at_or_after(0);
         while let Some(leaf) = next {
             let hash = self.hasher.hash_unreadable_leaf(leaf);
-            for placement in catalogue.placements() {
-                self.tries.entry(placement).or_default().set(leaf, hash);
+            for placement in catalogue.distinct_placements() {
+                self.tries
+                    .entry(placement)
+                    .or_default()
+                    .set_leaf_hash(leaf, hash);
             }
             next = self.unhashed_leaves.first_at_or_after(leaf + 1);
         }
@@ -318,13 +323,13 @@ impl MerkleForest {
 
     /// Returns true if this process or its predecessor wrote the seal, the marker that stored hashes
     /// are valid.
-    fn is_seal_current(&mut self, check: u64) -> bool {
+    fn is_validity_seal_current(&mut self, check: u64) -> bool {
         let (uuid, boot) = self.process_id;
         let processes = [(uuid, boot), (uuid, boot.saturating_sub(1))];
         !self.persisted.is_seal_invalid
-            && processes
-                .into_iter()
-                .any(|process_id| self.hasher.hash_boot_identity(process_id, self.depth) == check)
+            && processes.into_iter().any(|process_id| {
+                self.hasher.stored_tree_check_value(process_id, self.depth) == check
+            })
     }
 
     /// Returns how a write changes the hash of its leaf, and in which trie. `None` if the resulting
@@ -339,7 +344,7 @@ impl MerkleForest {
         // writes to this record do not matter, because each write replaces the whole record.
         let certain = write.is_alone_in_leaf
             && self.is_leaf_up_to_date(leaf)
-            && self.persisted.seal_covers(write.key.bucket);
+            && self.persisted.may_persist_for_bucket(write.key.bucket);
         if !certain || matches!(write.durable, LocalRecord::Unreadable) {
             return None;
         }
@@ -380,7 +385,7 @@ impl MerkleForest {
         let mut writes_seal =
             is_due && (has_valid_seal || self.is_built() && !self.has_leaves_to_scan());
         writes_seal &= !self.persisted.has_unreadable;
-        let mut leaves = self.take_surplus_leaves();
+        let mut leaves = self.take_leaves_of_old_depth();
         let delete = |leaf: &u32| merkle_format::put_leaf(*leaf, Some(std::iter::empty()));
         let mut writes: Vec<Write> = leaves.iter().map(delete).collect();
         let mut next = self.persisted.outdated.first_at_or_after(0);
@@ -389,11 +394,11 @@ impl MerkleForest {
                 writes_seal &= has_valid_seal;
                 break;
             }
-            if self.is_leaf_up_to_date(leaf) && !replica.is_writing_leaf(leaf) {
+            if self.is_leaf_up_to_date(leaf) && !replica.has_write_in_merkle_leaf(leaf) {
                 let hashes = self
                     .tries
                     .iter()
-                    .map(|(placement, trie)| (*placement, trie.leaf(leaf)));
+                    .map(|(placement, trie)| (*placement, trie.leaf_hash(leaf)));
                 writes.push(merkle_format::put_leaf(leaf, Some(hashes)));
                 leaves.push(leaf);
             } else if writes_seal && !has_valid_seal {
@@ -403,7 +408,9 @@ impl MerkleForest {
             next = self.persisted.outdated.first_at_or_after(leaf + 1);
         }
         if writes_seal {
-            let check = self.hasher.hash_boot_identity(self.process_id, self.depth);
+            let check = self
+                .hasher
+                .stored_tree_check_value(self.process_id, self.depth);
             writes.push(merkle_format::mark_trees_valid(
                 check,
                 self.placements

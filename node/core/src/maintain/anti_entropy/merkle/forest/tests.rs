@@ -14,9 +14,9 @@ use crate::{
     },
     storage::{
         RecordKey, Unreadable,
+        data_dir_identity::{Identity, Incarnations},
         format::{self, Record},
         gc_epochs::GcEpochs,
-        identity::{Identity, Incarnations},
     },
 };
 
@@ -63,7 +63,7 @@ struct ForestFixture {
     forest: MerkleForest,
     replica: Replica,
     catalogue: Catalogue,
-    secret: ContextKey,
+    secret: ContextMacKey,
     last_io_id: u64,
 }
 
@@ -94,12 +94,12 @@ fn record(n: u64) -> Record {
         <_>::default(),
     );
     let version_set = parts.expect("the version vector covers the version");
-    Record::of(version_set)
+    Record::from_version_set(version_set)
 }
 
 impl ForestFixture {
     fn new() -> Self {
-        let secret = ContextKey::new([1; 32]);
+        let secret = ContextMacKey::new([1; 32]);
         let identity = Identity {
             cluster: 1,
             node: NodeId::new(1),
@@ -111,7 +111,7 @@ impl ForestFixture {
             rebuilding: false,
             incarnations: Incarnations::default(),
         };
-        let mut catalogue = Catalogue::initial(3);
+        let mut catalogue = Catalogue::with_default_bucket(3);
         let me = identity.node;
         let options = BucketOptions::default();
         catalogue
@@ -293,7 +293,7 @@ fn audit_detects_lost_corrupt_and_replaced_records() {
     let absent = MerkleTrie::default();
     let trie = fixture.forest.trie(Placement::new(3)).unwrap_or(&absent);
     assert_ne!(
-        trie.leaf(Depth::MIN.leaf_of(7 << 55)),
+        trie.leaf_hash(Depth::MIN.leaf_of(7 << 55)),
         0,
         "unreadable is not absent"
     );
@@ -322,7 +322,7 @@ fn unreadable_leaf_is_bisected_and_gets_distinct_hash() {
     let intact = fixture
         .forest
         .trie(Placement::new(3))
-        .map(|trie| trie.leaf(leaf));
+        .map(|trie| trie.leaf_hash(leaf));
     fixture.disk.unreadable = Some(fixture.record_key(200 << 55).store_key());
     let (pages, corrected) = fixture.scan_all();
     assert_eq!(corrected, 1);
@@ -330,12 +330,12 @@ fn unreadable_leaf_is_bisected_and_gets_distinct_hash() {
     let unreadable = fixture
         .forest
         .trie(Placement::new(3))
-        .map(|trie| trie.leaf(leaf));
+        .map(|trie| trie.leaf_hash(leaf));
     assert!(unreadable != intact && unreadable != Some(0));
     fixture.put(200 << 55, 7_000, true);
-    let doubts = &fixture.forest.suspect_leaves;
+    let suspect_leaves = &fixture.forest.suspect_leaves;
     assert_eq!(
-        (doubts.first_at_or_after(0), doubts.len()),
+        (suspect_leaves.first_at_or_after(0), suspect_leaves.len()),
         (Some(leaf), 1),
         "its old hash is not known"
     );

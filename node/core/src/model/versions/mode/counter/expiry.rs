@@ -4,7 +4,7 @@
 //! started counting concurrently, or if the TTL was shortened. A single expiry time per counter would be
 //! wrong: a merge would carry the counts of an expired window into the next one.
 
-use super::state::{Counter, Increment, IncrementCopies, Shard, WindowEnd, WindowSums};
+use super::state::{Counter, Increment, IncrementCopies, Shard, TtlWindowEnd, TtlWindowSums};
 use crate::model::versions::dot::{Actor, Dot};
 
 /// The arguments of an increment.
@@ -21,13 +21,13 @@ pub enum WindowLifetime {
     /// The window ends after this many milliseconds.
     Ttl(u64),
     /// The window ends at this fixed time.
-    Until(WindowEnd),
+    Until(TtlWindowEnd),
 }
 
 impl Counter {
     /// Returns the sum of each TTL window, excluding increments that are deleted or known to have expired.
     #[must_use]
-    pub fn windows(&self) -> WindowSums {
+    pub fn live_sums_by_window(&self) -> TtlWindowSums {
         self.sums_by_window(self.shards.values(), self.duplicates.iter())
     }
 
@@ -36,12 +36,12 @@ impl Counter {
         &self,
         shards: impl Iterator<Item = &'a Shard>,
         duplicates: impl Iterator<Item = (&'a Increment, &'a IncrementCopies)>,
-    ) -> WindowSums {
-        let mut sums = WindowSums::new();
+    ) -> TtlWindowSums {
+        let mut sums = TtlWindowSums::new();
         if self.base_deleted < self.base.round {
             sums.clone_from(&self.base.sums);
         }
-        let mut add = |end: WindowEnd, amount: i64| {
+        let mut add = |end: TtlWindowEnd, amount: i64| {
             let sum = sums.entry(end).or_default();
             *sum = sum.wrapping_add(amount);
         };
@@ -49,7 +49,7 @@ impl Counter {
             add(shard.window_end, shard.net_total());
         }
         for (increment, duplicate) in duplicates.filter(|(_, duplicate)| duplicate.dots.len() > 1) {
-            for end in self.surplus_copy_expiries(duplicate) {
+            for end in self.duplicate_increment_expiries(duplicate) {
                 add(end, increment.amount.wrapping_neg());
             }
         }
@@ -59,15 +59,15 @@ impl Counter {
 
     /// For an increment that was applied more than once, returns the expiry times of the copies to subtract.
     /// Only the copy that expires first counts, and none does if any copy was deleted.
-    fn surplus_copy_expiries(&self, duplicate: &IncrementCopies) -> Vec<WindowEnd> {
+    fn duplicate_increment_expiries(&self, duplicate: &IncrementCopies) -> Vec<TtlWindowEnd> {
         let end = |dot: &Dot| {
             // A copy that was compacted cannot be subtracted, so it is the one that counts.
             let Some(shard) = self.shards.get(&dot.actor) else {
-                return Some(WindowEnd::default());
+                return Some(TtlWindowEnd::default());
             };
             (shard.deleted.n < dot.n).then_some(shard.window_end)
         };
-        let mut ends: Vec<WindowEnd> = duplicate.dots.iter().filter_map(end).collect();
+        let mut ends: Vec<TtlWindowEnd> = duplicate.dots.iter().filter_map(end).collect();
         ends.sort_unstable();
         let counted = usize::from(ends.len() == duplicate.dots.len());
         ends.into_iter().skip(counted).collect()
@@ -78,23 +78,23 @@ impl Counter {
         let ends = self.shards.values().map(|shard| shard.window_end);
         let ends = ends.chain(self.base.sums.keys().copied());
         let passed = ends.filter(|end| end.0 <= now_ms);
-        self.expired_until = passed.fold(self.expired_until, WindowEnd::max);
+        self.expired_until = passed.fold(self.expired_until, TtlWindowEnd::max);
     }
 
     /// Returns the end of a TTL window that starts at `now_ms`: the latest expiry for a new increment.
     #[must_use]
-    pub fn new_window_end(&self, now_ms: u64, lifetime: WindowLifetime) -> WindowEnd {
+    pub fn new_window_end(&self, now_ms: u64, lifetime: WindowLifetime) -> TtlWindowEnd {
         match lifetime {
             // The previous window may have been expired by a node whose clock is ahead of this node's.
             WindowLifetime::Ttl(ttl_ms) => {
-                WindowEnd(now_ms.max(self.expired_until.0).saturating_add(ttl_ms))
+                TtlWindowEnd(now_ms.max(self.expired_until.0).saturating_add(ttl_ms))
             }
             WindowLifetime::Until(end) => end,
         }
     }
 
     /// Returns when the actor's shard expires, or `None` if it has no live increments.
-    fn live_shard_expiry(&self, actor: Actor) -> Option<WindowEnd> {
+    fn live_shard_expiry(&self, actor: Actor) -> Option<TtlWindowEnd> {
         let shard = self.shards.get(&actor)?;
         (shard.is_live() && self.expired_until < shard.window_end).then_some(shard.window_end)
     }
@@ -102,18 +102,21 @@ impl Counter {
     /// True if the shard of `actor` ends after `new_end`, as it does when the TTL has become shorter. The
     /// next increment then needs a new shard.
     #[must_use]
-    pub fn shard_ends_after(&self, actor: Actor, new_end: WindowEnd) -> bool {
+    pub fn shard_expires_after(&self, actor: Actor, new_end: TtlWindowEnd) -> bool {
         self.live_shard_expiry(actor)
             .is_some_and(|end| new_end < end)
     }
 
     /// Assigns the actor's shard to a TTL window; an increment must follow. A shard without live increments
     /// joins the earliest window that ends by `new_end`, or else starts one that ends at `new_end`.
-    pub fn enter_window(&mut self, actor: Actor, new_end: WindowEnd) {
+    pub fn assign_shard_to_window(&mut self, actor: Actor, new_end: TtlWindowEnd) {
         if self.live_shard_expiry(actor).is_some() {
             return;
         }
-        let end = self.windows().into_keys().fold(new_end, WindowEnd::min);
+        let end = self
+            .live_sums_by_window()
+            .into_keys()
+            .fold(new_end, TtlWindowEnd::min);
         let shard = self.shards.entry(actor).or_default();
         // Mark the shard's expired increments as deleted, so that the new window does not revive them.
         shard.deleted = shard.current;

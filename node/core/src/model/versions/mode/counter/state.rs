@@ -2,7 +2,7 @@
 //!
 //! | part | content | merge |
 //! |---|---|---|
-//! | [`Shard`] of an actor | its count of dots `n`, total, [`WindowEnd`] and last increments | higher `n` |
+//! | [`Shard`] of an actor | its count of dots `n`, total, [`TtlWindowEnd`] and last increments | higher `n` |
 //! | [`ShardTotal`] of a shard | the `n` and total that a delete saw | higher `n` |
 //! | [`IncrementCopies`] of an operation | the dots under which it was applied | union |
 //! | [`CompactedBase`] | for each window, the sum of the compacted shards and duplicates | higher round |
@@ -20,7 +20,7 @@
 //! increment that was applied twice stays in both shards, and a *duplicate* entry ([`IncrementCopies`])
 //! subtracts the surplus. Sums wrap at 64 bits. No rule assumes a quorum.
 //!
-//! `versions::actor_rules` retires actors, and `maintain::gc` gets the owners to agree on a compaction.
+//! `versions::new_actor_rules` retires actors, and `maintain::gc` gets the owners to agree on a compaction.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -31,34 +31,34 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::versions::{
     dot::{Actor, Dot, OpHash},
-    writer_table::{self, DatedOp, Retention, WRITERS_MAX},
+    last_op_per_writer::{self, OpIdRetention, TimestampedOp, WRITERS_MAX},
 };
 
 /// Maximum number of duplicate entries in a counter. An increment that would add another is rejected.
-pub const DUPLICATES_MAX: usize = 2_048;
+pub const DUPLICATE_INCREMENTS_MAX: usize = 2_048;
 /// Maximum number of recent and in-flight increments that a shard remembers, besides the last increment of
 /// each writer (the writer table). Further increments are rejected.
 const RECENT_INCREMENTS_MAX: usize = 1_024;
 /// Beyond this many shards, each shard remembers fewer writers, so that the record stays bounded.
-const FULL_WRITER_TABLES_MAX: usize = 4;
+const SHARDS_WITH_FULL_DEDUP_MAX: usize = 4;
 
 /// The time at which a group of increments expires, in Unix milliseconds. The default is in the past.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct WindowEnd(pub u64);
+pub struct TtlWindowEnd(pub u64);
 
-impl WindowEnd {
+impl TtlWindowEnd {
     /// The expiry time of increments without a TTL.
-    pub const NEVER: Self = Self(u64::MAX);
+    pub const NEVER_EXPIRES: Self = Self(u64::MAX);
 
-    /// Returns the time in Unix milliseconds, or `None` for [`NEVER`](Self::NEVER).
+    /// Returns the time in Unix milliseconds, or `None` for [`NEVER_EXPIRES`](Self::NEVER_EXPIRES).
     #[must_use]
     pub fn at_ms(self) -> Option<u64> {
-        (self != Self::NEVER).then_some(self.0)
+        (self != Self::NEVER_EXPIRES).then_some(self.0)
     }
 }
 
 /// The sums of a counter's increments, grouped by expiry time.
-pub type WindowSums = BTreeMap<WindowEnd, i64>;
+pub type TtlWindowSums = BTreeMap<TtlWindowEnd, i64>;
 
 /// The total of a counter's old shards and duplicate entries, which compaction has removed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -66,7 +66,7 @@ pub struct CompactedBase {
     /// The round of the last compaction; zero if there was none.
     pub round: CompactionRound,
     /// The sum for each expiry time. Empty if all compacted increments were deleted or had expired.
-    pub sums: WindowSums,
+    pub sums: TtlWindowSums,
     /// The last compaction's shards, ascending, which merges drop. The GC epoch excludes older states.
     #[serde(rename = "names")]
     pub actors: Vec<Actor>,
@@ -104,8 +104,8 @@ pub struct RecentIncrement {
 }
 
 impl RecentIncrement {
-    const fn dated_op(&self) -> DatedOp {
-        DatedOp {
+    const fn timestamped_op(&self) -> TimestampedOp {
+        TimestampedOp {
             at_ms: self.at_ms,
             op: self.increment.op,
         }
@@ -129,7 +129,7 @@ pub struct Shard {
     /// The earlier total to subtract from `current`, because it was deleted or has expired.
     pub deleted: ShardTotal,
     /// When the increments after `deleted` expire.
-    pub window_end: WindowEnd,
+    pub window_end: TtlWindowEnd,
     /// The latest increments, and each writer's last one, ascending by dot. Empty only before the first.
     pub recent: Arc<[RecentIncrement]>,
     /// The time of the newest increment evicted from the writer table. Older retries may go unrecognised.
@@ -163,24 +163,23 @@ impl Shard {
         let unlisted = (self.recent.len() + 1).saturating_sub(recent_max.max(1));
         let (old, young) = self.recent.split_at(if is_due { unlisted } else { 0 });
         let since_ms = young.iter().fold(new.at_ms, |ms, one| ms.min(one.at_ms));
-        let dates: Vec<_> = old.iter().map(RecentIncrement::dated_op).collect();
+        let dates: Vec<_> = old.iter().map(RecentIncrement::timestamped_op).collect();
         let mut kept = Vec::with_capacity(self.recent.len() + 1);
-        let mut missing = Vec::new();
+        let mut unacknowledged = Vec::new();
         let mut pending = 0;
-        for (old, retention) in old
-            .iter()
-            .zip(writer_table::decide_retention(&dates, since_ms, capacity))
-        {
+        for (old, retention) in old.iter().zip(last_op_per_writer::decide_retention(
+            &dates, since_ms, capacity,
+        )) {
             let ack_state = ack_state(old.n);
             pending += usize::from(ack_state == AckState::Pending);
-            if ack_state == AckState::Pending || retention == Retention::InTable {
+            if ack_state == AckState::Pending || retention == OpIdRetention::InTable {
                 kept.push(*old);
                 continue;
             }
-            if retention == Retention::Evicted {
+            if retention == OpIdRetention::Evicted {
                 self.dedup_horizon_ms = self.dedup_horizon_ms.max(old.at_ms);
             }
-            missing.extend((ack_state == AckState::Unacknowledged).then_some(old));
+            unacknowledged.extend((ack_state == AckState::Unacknowledged).then_some(old));
         }
         if pending + young.len() >= RECENT_INCREMENTS_MAX {
             return Err(CounterRejection::TooManyInFlight);
@@ -188,7 +187,7 @@ impl Shard {
         kept.extend_from_slice(young);
         kept.push(new);
         self.recent = kept.into();
-        Ok(missing)
+        Ok(unacknowledged)
     }
 
     pub(super) fn last_increment_ms(&self) -> u64 {
@@ -207,14 +206,14 @@ pub struct IncrementCopies {
 }
 
 impl IncrementCopies {
-    fn of(actor: Actor, listed: &RecentIncrement) -> Self {
+    fn from_recent_increment(actor: Actor, listed: &RecentIncrement) -> Self {
         let n = listed.n;
         let at_ms = listed.at_ms;
         let dots = BTreeSet::from([Dot { actor, n }]);
         Self { at_ms, dots }
     }
 
-    fn join(&mut self, other: &Self) {
+    fn merge(&mut self, other: &Self) {
         self.at_ms = self.at_ms.max(other.at_ms);
         self.dots.extend(&other.dots);
     }
@@ -251,7 +250,7 @@ pub enum CounterRejection {
     OpIdReused,
     /// The retry is so old that the first attempt may have been forgotten.
     TooOld,
-    /// The counter already has [`DUPLICATES_MAX`] entries for retried increments.
+    /// The counter already has [`DUPLICATE_INCREMENTS_MAX`] entries for retried increments.
     TooManyDuplicates,
     /// Too many increments of this shard are in progress.
     TooManyInFlight,
@@ -277,14 +276,16 @@ pub struct Counter {
     /// When the last delete was sent, in Unix milliseconds. The age of a tombstone counts from then.
     pub deleted_ms: u64,
     /// The end of the latest TTL window that some node has seen expire.
-    pub expired_until: WindowEnd,
+    pub expired_until: TtlWindowEnd,
 }
 
 impl Counter {
     /// Returns the value, or `None` if every increment is deleted or has [expired](Self::expire).
     #[must_use]
     pub fn value(&self) -> Option<i64> {
-        self.windows().into_values().reduce(i64::wrapping_add)
+        self.live_sums_by_window()
+            .into_values()
+            .reduce(i64::wrapping_add)
     }
 
     /// True if `actor` already has a shard, or its data directory has fewer than `shards_max`. The limit is
@@ -302,17 +303,17 @@ impl Counter {
         times.fold(self.base.upto_ms.max(self.deleted_ms), u64::max)
     }
 
-    /// True if tracking all unacknowledged increments of `actor` would exceed [`DUPLICATES_MAX`].
+    /// True if tracking all unacknowledged increments of `actor` would exceed [`DUPLICATE_INCREMENTS_MAX`].
     pub fn nears_duplicate_limit(&self, actor: Actor, ack_state: impl Fn(Dot) -> AckState) -> bool {
-        let capacity = DUPLICATES_MAX.saturating_sub(self.duplicates.len());
+        let capacity = DUPLICATE_INCREMENTS_MAX.saturating_sub(self.duplicates.len());
         let shard = self
             .shards
             .get(&actor)
             .filter(|shard| capacity < shard.recent.len());
-        let is_missing = |listed: &&RecentIncrement| {
+        let is_unacknowledged = |listed: &&RecentIncrement| {
             ack_state(Dot { actor, n: listed.n }) == AckState::Unacknowledged
         };
-        shard.is_some_and(|shard| capacity < shard.recent.iter().filter(is_missing).count())
+        shard.is_some_and(|shard| capacity < shard.recent.iter().filter(is_unacknowledged).count())
     }
 
     /// Merges the state of another replica into this one.
@@ -334,7 +335,7 @@ impl Counter {
         }
         for (increment, theirs) in &other.duplicates {
             if self.duplicates.get(increment) != Some(theirs) {
-                self.duplicates.entry(*increment).or_default().join(theirs);
+                self.duplicates.entry(*increment).or_default().merge(theirs);
                 added.insert(*increment);
             }
         }
@@ -371,7 +372,7 @@ impl Counter {
             if copies.len() > 1 || self.duplicates.contains_key(&increment) {
                 let duplicate = self.duplicates.entry(increment).or_default();
                 for (listed, actor) in copies {
-                    duplicate.join(&IncrementCopies::of(*actor, listed));
+                    duplicate.merge(&IncrementCopies::from_recent_increment(*actor, listed));
                 }
             }
         }
@@ -379,7 +380,7 @@ impl Counter {
 
     /// Returns the amount of the increment `op`, if the counter still remembers it.
     #[must_use]
-    pub fn amount_of(&self, op: OpHash) -> Option<i64> {
+    pub fn increment_amount(&self, op: OpHash) -> Option<i64> {
         let listed = self.shards.values().flat_map(|shard| shard.recent.iter());
         let mut known = listed
             .map(|listed| &listed.increment)
@@ -388,13 +389,17 @@ impl Counter {
     }
 
     /// True if the increment `op`, first sent at or after `at_ms`, may have been applied and since forgotten.
-    /// Meaningful only if [`amount_of`](Self::amount_of) does not find it.
+    /// Meaningful only if [`increment_amount`](Self::increment_amount) does not find it.
     #[must_use]
-    pub fn may_have_dropped(&self, op: OpHash, at_ms: u64) -> bool {
+    pub fn may_have_evicted_increment(&self, op: OpHash, at_ms: u64) -> bool {
         let forgotten = self.shards.values().map(|shard| shard.dedup_horizon_ms);
         let mut listed = self.shards.values().flat_map(|shard| shard.recent.iter());
         at_ms <= forgotten.fold(self.base.upto_ms, u64::max)
-            || listed.any(|listed| listed.dated_op().subsumes(DatedOp { at_ms, op }))
+            || listed.any(|listed| {
+                listed
+                    .timestamped_op()
+                    .displaces_earlier_op(TimestampedOp { at_ms, op })
+            })
     }
 
     /// Checks that an increment from `at_ms` may be applied. `is_resent` is true if an earlier attempt may
@@ -409,8 +414,8 @@ impl Counter {
         at_ms: u64,
         is_resent: bool,
     ) -> Result<(), CounterRejection> {
-        let is_old = is_resent && self.may_have_dropped(increment.op, at_ms);
-        match self.amount_of(increment.op) {
+        let is_old = is_resent && self.may_have_evicted_increment(increment.op, at_ms);
+        match self.increment_amount(increment.op) {
             Some(amount) if amount == increment.amount => Err(CounterRejection::AlreadyApplied),
             Some(_) => Err(CounterRejection::OpIdReused),
             None if is_old => Err(CounterRejection::TooOld),
@@ -435,7 +440,8 @@ impl Counter {
     ) -> Result<Dot, CounterRejection> {
         let duplicates_before = self.duplicates.len();
         let dot = self.next_dot(actor);
-        let capacity = WRITERS_MAX.min(WRITERS_MAX * FULL_WRITER_TABLES_MAX / self.shards.len());
+        let capacity =
+            WRITERS_MAX.min(WRITERS_MAX * SHARDS_WITH_FULL_DEDUP_MAX / self.shards.len());
         let shard = self.shards.entry(actor).or_default();
         shard.current.total = shard.current.total.wrapping_add(increment.amount);
         let n = dot.n;
@@ -453,9 +459,9 @@ impl Counter {
             .filter(|recent_max| self.base.upto_ms < recent_max.at_ms)
         {
             let duplicate = self.duplicates.entry(recent_max.increment).or_default();
-            duplicate.join(&IncrementCopies::of(actor, recent_max));
+            duplicate.merge(&IncrementCopies::from_recent_increment(actor, recent_max));
         }
-        let fits = self.duplicates.len() <= DUPLICATES_MAX.max(duplicates_before);
+        let fits = self.duplicates.len() <= DUPLICATE_INCREMENTS_MAX.max(duplicates_before);
         fits.then_some(dot)
             .ok_or(CounterRejection::TooManyDuplicates)
     }
@@ -501,11 +507,11 @@ impl Counter {
         if !covers {
             return Err(CounterRejection::BehindContext);
         }
-        self.delete_seen(seen);
+        self.delete_seen_increments(seen);
         Ok(())
     }
 
-    fn delete_seen(&mut self, seen: &CounterContext) {
+    fn delete_seen_increments(&mut self, seen: &CounterContext) {
         for (actor, tally) in &seen.shards {
             if let Some(shard) = self.shards.get_mut(actor) {
                 shard.deleted = shard.deleted.max(*tally);

@@ -10,7 +10,7 @@ use quorate_ring::NodeUuid;
 
 use super::{state::*, *};
 use crate::{
-    model::versions::{DotAllocator, OpHash, VersionSet, digest, receive},
+    model::versions::{DotAllocator, OpHash, VersionSet, digest, merge_remote_state},
     storage::{BucketId, RecordKey, format},
 };
 
@@ -24,7 +24,7 @@ struct ModelReplica {
     seen_ops: BTreeSet<u32>,
     deleted_ops: BTreeSet<u32>,
     /// The expiry time that each copy of an operation got when it was applied.
-    expiries: BTreeSet<(WindowEnd, u32)>,
+    expiries: BTreeSet<(TtlWindowEnd, u32)>,
     gc_epoch: u64,
 }
 
@@ -47,7 +47,7 @@ impl ModelReplica {
     }
 
     fn store(&mut self, counter: Counter) {
-        self.state = Some(VersionSet::of_counter(counter));
+        self.state = Some(VersionSet::from_counter(counter));
     }
 
     fn lose_record(&mut self) {
@@ -100,7 +100,7 @@ impl CounterModel {
             last_retired_op: 0,
             recent_max,
             now_ms: 1,
-            lifetime: WindowLifetime::Until(WindowEnd::NEVER),
+            lifetime: WindowLifetime::Until(TtlWindowEnd::NEVER_EXPIRES),
         };
         for step in history
             .split("; ")
@@ -171,9 +171,10 @@ impl CounterModel {
                 .for_each(|(_, replica)| replica.lose_record()),
             "tick" => self.now_ms += 1,
             "ttl" => {
-                self.lifetime = words[1]
-                    .parse()
-                    .map_or(WindowLifetime::Until(WindowEnd::NEVER), WindowLifetime::Ttl);
+                self.lifetime = words[1].parse().map_or(
+                    WindowLifetime::Until(TtlWindowEnd::NEVER_EXPIRES),
+                    WindowLifetime::Ttl,
+                );
             }
             "expire" => {
                 if let Some(state) = &mut self.nodes[node(1)].1.state {
@@ -208,12 +209,12 @@ impl CounterModel {
         counter.expire(self.now_ms);
         let fresh = counter.new_window_end(self.now_ms, self.lifetime);
         let newest = counter.newest_actor_of(dot_allocator.uuid());
-        let reuses_actor = newest.is_none_or(|actor| !counter.shard_ends_after(actor, fresh));
+        let reuses_actor = newest.is_none_or(|actor| !counter.shard_expires_after(actor, fresh));
         let vector = replica.state.as_ref().map(VersionSet::version_vector);
         let (actor, _) = dot_allocator
             .actor_for_write(vector.filter(|_| reuses_actor))
             .unwrap();
-        counter.enter_window(actor, fresh);
+        counter.assign_shard_to_window(actor, fresh);
         let end = counter.shards[&actor].window_end;
         assert!(self.now_ms < end.0 && end <= fresh, "{counter:?}");
         let ack_state = |dot| {
@@ -290,10 +291,10 @@ impl CounterModel {
             return;
         };
         let key = RecordKey::new(1, BucketId(1), "k".into());
-        let bytes = format::encode(&key, &format::Record::of(version_set));
+        let bytes = format::encode(&key, &format::Record::from_version_set(version_set));
         let incoming = format::decode(&key, &bytes).unwrap().version_set;
         assert_eq!(Some(&incoming), message.state.as_ref());
-        let merged = receive(replica.state.as_ref(), incoming, dot_allocator)
+        let merged = merge_remote_state(replica.state.as_ref(), incoming, dot_allocator)
             .unwrap()
             .version_set;
         if let Some(before) = &replica.state {
@@ -456,7 +457,7 @@ fn compaction_skips_active_shard_of_owner() {
         world
             .agreed_bases
             .iter()
-            .map(|base| base.sums[&WindowEnd::NEVER])
+            .map(|base| base.sums[&TtlWindowEnd::NEVER_EXPIRES])
             .collect::<Vec<_>>(),
         [amount(2)]
     );
@@ -495,7 +496,7 @@ fn slow_clock_does_not_revive_expired_window() {
     assert_eq!(replica.read(1), None);
     assert_eq!(
         replica.counter().new_window_end(1, WindowLifetime::Ttl(2)),
-        WindowEnd(5)
+        TtlWindowEnd(5)
     );
 }
 

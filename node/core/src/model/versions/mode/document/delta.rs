@@ -5,8 +5,8 @@
 //! its own document, and accepts the result only if it has the hash of the sender's.
 
 use super::{
-    state::{Document, Expiry, Field, FieldEntry, OmittedFields},
-    view::View,
+    resolved_view::View,
+    state::{DeltaOmittedFields, Document, Expiry, Field, FieldEntry},
 };
 use crate::model::versions::{version_set::VersionSet, version_vector::VersionVector};
 
@@ -18,20 +18,22 @@ impl VersionSet {
         else {
             return;
         };
-        let expiry = View::of(new).expiry().unwrap_or(Expiry::UNSET);
+        let expiry = View::from_document(new)
+            .expiry()
+            .unwrap_or(Expiry::NO_EXPIRY);
         let Some(root) = diff_fields(&old.root, &new.root, expiry) else {
             return;
         };
         let partial = Document {
             root,
             deleted_at_ms: new.deleted_at_ms,
-            omitted: Some(OmittedFields { hash, expiry }),
+            omitted: Some(DeltaOmittedFields { hash, expiry }),
         };
         self.set_document(partial.into());
     }
 
     /// Fills in the fields that this delta omits from `local`. False if `local` cannot merge the delta.
-    pub(in crate::model::versions::mode) fn complete_document(
+    pub(in crate::model::versions::mode) fn fill_omitted_fields(
         &mut self,
         base: &VersionVector,
         local: &Self,
@@ -39,7 +41,7 @@ impl VersionSet {
         // An entry unknown to the sender may stem from a retry. Only a full record has the ids to detect
         // that.
         let is_unseen = |dot| !self.vector.covers(dot);
-        if !local.vector.dominates(base) || local.rules().has_dot(local, &is_unseen) {
+        if !local.vector.dominates(base) || local.rules().any_live_dot_matches(local, &is_unseen) {
             return false;
         }
         let Some(
@@ -113,7 +115,7 @@ fn apply_changes(field: &mut Field, changes: &Field) {
     field.entries.clone_from(&changes.entries);
     field.add_children(changes.children.iter().map(|child| &child.name[..]));
     for child in &changes.children {
-        if let Ok(at) = field.position(&child.name) {
+        if let Ok(at) = field.child_index(&child.name) {
             apply_changes(&mut field.children[at], child);
         }
     }

@@ -4,17 +4,17 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 
 use super::{
-    field_hashes::{FieldHashes, PathHash, ReadFields},
-    state::{Content, EntryOrigin, Expiry, Field, FieldEntry, RequestTag},
-    view::{View, VisibleValue},
+    field_hashes::{FieldHashes, FieldsReadByClient, PathHash},
+    resolved_view::{View, VisibleValue},
+    state::{EntryOrigin, Expiry, Field, FieldContent, FieldEntry, RequestTag},
 };
 use crate::model::{
-    json::{FIELDS_MAX, Json, OVERSIZE_FACTOR, Object},
+    json::{FIELD_LIMIT_SLACK_FACTOR, FIELDS_MAX, Json, Object},
     versions::version_vector::VersionVector,
 };
 
 /// The field limit for writing back a document that merges have grown beyond the normal limit.
-pub(super) const OVERSIZE_FIELDS_MAX: usize = OVERSIZE_FACTOR as usize * FIELDS_MAX;
+pub(super) const MERGED_DOCUMENT_FIELDS_MAX: usize = FIELD_LIMIT_SLACK_FACTOR as usize * FIELDS_MAX;
 
 /// The kind of a write to a document, with its options and size limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,22 +69,22 @@ pub(super) fn fields_read_by_client(
     read: &FieldHashes,
     stored: View<'_>,
     new: &Object,
-) -> Option<ReadFields> {
-    if !read.is_grouped() {
+) -> Option<FieldsReadByClient> {
+    if !read.is_xor_compressed() {
         return Some(read.to_read_fields());
     }
     let mut fields = Vec::new();
     collect_fields(new, PathHash::ROOT, &mut fields);
-    read.ungroup(&fields, &stored.fields())
+    read.recover_field_hashes(&fields, &stored.visible_fields())
 }
 
 fn collect_fields<'a>(object: &'a Object, path: PathHash, out: &mut Vec<(PathHash, &'a [u8])>) {
     for (name, value) in object {
-        let path = path.child(name.as_bytes());
+        let path = path.child_path_hash(name.as_bytes());
         match value {
-            Json::Leaf(text) => out.push((path, VisibleValue::Leaf(text).text())),
+            Json::Leaf(text) => out.push((path, VisibleValue::Leaf(text).leaf_json_text())),
             Json::Object(inner) => {
-                out.push((path, VisibleValue::Object.text()));
+                out.push((path, VisibleValue::Object.leaf_json_text()));
                 collect_fields(inner, path, out);
             }
         }
@@ -94,12 +94,12 @@ fn collect_fields<'a>(object: &'a Object, path: PathHash, out: &mut Vec<(PathHas
 /// Applies one write recursively to the fields of a document.
 pub(super) struct Editor<'a> {
     pub(super) kind: EditKind,
-    pub(super) source: EntryOrigin,
+    pub(super) origin: EntryOrigin,
     pub(super) expiry: Expiry,
     pub(super) scope: ReplaceScope<'a>,
     /// True if the write also replaces expired entries, which a renewal elsewhere could bring back.
     pub(super) replaces_expired: bool,
-    pub(super) read_fields: Option<ReadFields>,
+    pub(super) read_fields: Option<FieldsReadByClient>,
     /// False if another attempt of the write may have an earlier time, and so rank lower in conflicts.
     pub(super) has_stable_rank: bool,
 }
@@ -113,7 +113,7 @@ impl Editor<'_> {
             | EditKind::Patch
             | EditKind::BlindPatch => {
                 self.write_children(root, PathHash::ROOT, object);
-                self.set(root, Content::Object);
+                self.set(root, FieldContent::Object);
             }
             EditKind::Delete => self.remove(root),
             EditKind::NoOpDelete | EditKind::Renew => {}
@@ -129,7 +129,7 @@ impl Editor<'_> {
             match values.next_if(|(name, _)| child.name == name.as_bytes()) {
                 Some((_, value)) if self.kind.is_patch() && value.is_null() => self.remove(child),
                 Some((name, value)) => {
-                    is_set |= self.write(child, path.child(name.as_bytes()), value);
+                    is_set |= self.write(child, path.child_path_hash(name.as_bytes()), value);
                 }
                 None if matches!(self.kind, EditKind::Put | EditKind::PutAllFields) => {
                     self.remove(child);
@@ -145,7 +145,7 @@ impl Editor<'_> {
     fn write(&self, field: &mut Field, path: PathHash, value: &Json) -> bool {
         match value {
             Json::Leaf(text) => {
-                if self.was_read(path, VisibleValue::Leaf(text)) {
+                if self.client_read_same_value(path, VisibleValue::Leaf(text)) {
                     return false;
                 }
                 field.children.retain_mut(|child| {
@@ -153,37 +153,37 @@ impl Editor<'_> {
                     !child.is_empty()
                 });
                 // Copy the value, because a slice would pin the whole request buffer.
-                self.set(field, Content::Leaf(Bytes::copy_from_slice(text)));
+                self.set(field, FieldContent::Leaf(Bytes::copy_from_slice(text)));
             }
             Json::Object(object) => {
                 if !self.write_children(field, path, object)
-                    && self.was_read(path, VisibleValue::Object)
+                    && self.client_read_same_value(path, VisibleValue::Object)
                 {
                     return false;
                 }
-                self.set(field, Content::Object);
+                self.set(field, FieldContent::Object);
             }
         }
         true
     }
 
     /// True if the client read exactly this value at `path`, so that its put does not change the field.
-    fn was_read(&self, path: PathHash, value: VisibleValue<'_>) -> bool {
+    fn client_read_same_value(&self, path: PathHash, value: VisibleValue<'_>) -> bool {
         let Some(read) = &self.read_fields else {
             return false;
         };
-        read.contains(path, value.text())
+        read.contains(path, value.leaf_json_text())
     }
 
     fn may_replace(&self, entry: &FieldEntry) -> bool {
-        if entry.content == Content::Expired && !self.replaces_expired {
+        if entry.content == FieldContent::Expired && !self.replaces_expired {
             return false;
         }
         match self.scope {
             ReplaceScope::Nothing => false,
             ReplaceScope::InContext(vector) => vector.covers(entry.origin.dot),
             ReplaceScope::Earlier => {
-                entry.is_superseded || entry.origin.date_ms <= self.source.date_ms
+                entry.is_superseded || entry.origin.date_ms <= self.origin.date_ms
             }
             ReplaceScope::All => true,
         }
@@ -192,22 +192,22 @@ impl Editor<'_> {
     /// Removes the entries that the write may replace from a field and all its descendants.
     fn remove(&self, field: &mut Field) {
         field.change_entries(&|entries| {
-            let seen = tags_of(entries, |entry| self.may_replace(entry));
+            let seen = request_tags_of(entries, |entry| self.may_replace(entry));
             entries.retain(|entry| !seen.contains(&entry.origin.tag));
         });
     }
 
     /// Writes `content` to this field, replacing the entries that the write has seen. Children are
     /// unaffected.
-    fn set(&self, field: &mut Field, content: Content) {
+    fn set(&self, field: &mut Field, content: FieldContent) {
         let entries = &mut field.entries;
-        let unseen_leaves = tags_of(entries, |entry| {
-            entry.content != Content::Object && !self.may_replace(entry)
+        let unseen_leaves = request_tags_of(entries, |entry| {
+            entry.content != FieldContent::Object && !self.may_replace(entry)
         });
         // One entry suffices to mark a field as an object, so the others are replaced even if unseen. Keep
         // those that hide an unseen value, which would reappear if a retry of this write were replaced.
         let is_redundant = |entry: &FieldEntry| {
-            content == Content::Object
+            content == FieldContent::Object
                 && entry.content == content
                 && !matches!(self.scope, ReplaceScope::Earlier)
                 && !entry
@@ -215,17 +215,19 @@ impl Editor<'_> {
                     .iter()
                     .any(|tag| unseen_leaves.contains(tag))
         };
-        let seen = tags_of(entries, |entry| {
+        let seen = request_tags_of(entries, |entry| {
             self.may_replace(entry) || is_redundant(entry)
         });
-        let ranks = entries.iter().map(|entry| entry.origin.rank());
+        let ranks = entries.iter().map(|entry| entry.origin.conflict_rank());
         let highest = ranks.filter(|(_, tag)| seen.contains(tag)).max();
         // If this write's rank varies by attempt, a retry of any current value may replace it elsewhere.
         let may_outrank = |entry: &FieldEntry| {
-            let is_current_leaf = !entry.is_superseded && matches!(entry.content, Content::Leaf(_));
-            self.source.rank() < entry.origin.rank() || !self.has_stable_rank && is_current_leaf
+            let is_current_leaf =
+                !entry.is_superseded && matches!(entry.content, FieldContent::Leaf(_));
+            self.origin.conflict_rank() < entry.origin.conflict_rank()
+                || !self.has_stable_rank && is_current_leaf
         };
-        let mut superseded = tags_of(entries, may_outrank);
+        let mut superseded = request_tags_of(entries, may_outrank);
         superseded.retain(|tag| seen.contains(tag));
         superseded.extend(
             highest
@@ -250,7 +252,7 @@ impl Editor<'_> {
         hides.sort_unstable();
         hides.dedup();
         let entry = FieldEntry {
-            origin: self.source,
+            origin: self.origin,
             content,
             expiry: self.expiry,
             is_superseded: false,
@@ -261,7 +263,7 @@ impl Editor<'_> {
 }
 
 /// Returns the request tags of the chosen entries. Replacing by tag also removes the copies made by retries.
-fn tags_of(
+fn request_tags_of(
     entries: &[FieldEntry],
     is_chosen: impl Fn(&FieldEntry) -> bool,
 ) -> SmallVec<[RequestTag; 4]> {

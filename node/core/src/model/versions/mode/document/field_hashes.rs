@@ -9,7 +9,7 @@ use crate::model::versions::codec::{self, Malformed, Reader};
 /// A context has at most this many hashes, so that it fits into an HTTP header.
 const HASHES_MAX: usize = 128;
 /// Maximum fields considered when decoding a group's XOR hash. Limits the chance of a false match to 2^-32.
-const CANDIDATES_MAX: usize = 32;
+const XOR_SEARCH_FIELDS_MAX: usize = 32;
 
 /// The hash of a field's path.
 #[derive(Clone, Copy, Debug)]
@@ -18,15 +18,15 @@ pub(super) struct PathHash(u64);
 impl PathHash {
     pub(super) const ROOT: Self = Self(0);
 
-    pub(super) fn child(self, name: &[u8]) -> Self {
+    pub(super) fn child_path_hash(self, name: &[u8]) -> Self {
         Self(xxh3_64_with_seed(name, self.0))
     }
 
-    fn with_text(self, text: &[u8]) -> u64 {
+    fn hash_with_value(self, text: &[u8]) -> u64 {
         xxh3_64_with_seed(text, !self.0)
     }
 
-    fn group(self) -> usize {
+    fn xor_group_index(self) -> usize {
         usize::from(self.0.to_le_bytes()[0]) % HASHES_MAX
     }
 }
@@ -38,46 +38,46 @@ pub struct FieldHashes(Vec<u64>);
 
 impl FieldHashes {
     /// Hashes fields, which are given by path and text.
-    pub(super) fn of(fields: &[(PathHash, &[u8])]) -> Self {
+    pub(super) fn from_fields(fields: &[(PathHash, &[u8])]) -> Self {
         if fields.len() >= HASHES_MAX {
-            return Self::grouped(fields);
+            return Self::xor_into_groups(fields);
         }
         let mut hashes: Vec<_> = fields
             .iter()
-            .map(|(path, text)| path.with_text(text))
+            .map(|(path, text)| path.hash_with_value(text))
             .collect();
         hashes.sort_unstable();
         Self(hashes)
     }
 
-    fn grouped(fields: &[(PathHash, &[u8])]) -> Self {
+    fn xor_into_groups(fields: &[(PathHash, &[u8])]) -> Self {
         let mut groups = vec![0; HASHES_MAX];
         for (path, text) in fields {
-            groups[path.group()] ^= path.with_text(text);
+            groups[path.xor_group_index()] ^= path.hash_with_value(text);
         }
         Self(groups)
     }
 
-    pub(super) const fn is_grouped(&self) -> bool {
+    pub(super) const fn is_xor_compressed(&self) -> bool {
         self.0.len() == HASHES_MAX
     }
 
-    /// Returns the per-field hashes. Only valid if [`is_grouped`](Self::is_grouped) is false.
-    pub(super) fn to_read_fields(&self) -> ReadFields {
-        ReadFields(self.0.clone())
+    /// Returns the per-field hashes. Only valid if [`is_xor_compressed`](Self::is_xor_compressed) is false.
+    pub(super) fn to_read_fields(&self) -> FieldsReadByClient {
+        FieldsReadByClient(self.0.clone())
     }
 
     /// Recovers per-field hashes from the group hashes, using the `put` and `stored` fields as candidates.
     /// Returns `None` if a field that was read is in neither, because both have changed it.
-    pub(super) fn ungroup(
+    pub(super) fn recover_field_hashes(
         &self,
         put: &[(PathHash, &[u8])],
         stored: &[(PathHash, &[u8])],
-    ) -> Option<ReadFields> {
+    ) -> Option<FieldsReadByClient> {
         let mut groups = vec![[Vec::new(), Vec::new()]; HASHES_MAX];
         for (side, fields) in [put, stored].into_iter().enumerate() {
             for (path, text) in fields {
-                groups[path.group()][side].push(path.with_text(text));
+                groups[path.xor_group_index()][side].push(path.hash_with_value(text));
             }
         }
         let mut read = Vec::new();
@@ -89,7 +89,7 @@ impl FieldHashes {
             }
         }
         read.sort_unstable();
-        Some(ReadFields(read))
+        Some(FieldsReadByClient(read))
     }
 
     pub(crate) const fn is_empty(&self) -> bool {
@@ -104,18 +104,19 @@ impl FieldHashes {
     }
 
     pub(crate) fn decode_from(reader: &mut Reader<'_>) -> Result<Self, Malformed> {
-        let hashes = (0..reader.count(8)?).map(|_| reader.array().map(u64::from_le_bytes));
+        let hashes =
+            (0..reader.read_count(8)?).map(|_| reader.read_array().map(u64::from_le_bytes));
         hashes.collect::<Result<_, _>>().map(Self)
     }
 }
 
 /// The hash of each field that the writer of a put has read, ascending.
-pub(super) struct ReadFields(Vec<u64>);
+pub(super) struct FieldsReadByClient(Vec<u64>);
 
-impl ReadFields {
+impl FieldsReadByClient {
     /// True if the field at `path` had this text.
     pub(super) fn contains(&self, path: PathHash, text: &[u8]) -> bool {
-        self.0.binary_search(&path.with_text(text)).is_ok()
+        self.0.binary_search(&path.hash_with_value(text)).is_ok()
     }
 }
 
@@ -125,7 +126,7 @@ fn subset_with_xor(mut hashes: Vec<u64>, xor: u64) -> Option<Vec<u64>> {
     let reduce = |row: (u64, u64), by: &(u64, u64)| row.min((row.0 ^ by.0, row.1 ^ by.1));
     hashes.sort_unstable();
     hashes.dedup();
-    hashes.truncate(CANDIDATES_MAX);
+    hashes.truncate(XOR_SEARCH_FIELDS_MAX);
     let mut basis: Vec<(u64, u64)> = Vec::new();
     for (at, hash) in hashes.iter().enumerate() {
         basis.push(basis.iter().fold((*hash, 1 << at), reduce));

@@ -19,10 +19,10 @@ use crate::model::versions::{
 pub(crate) struct RequestTag(pub(crate) u64);
 
 impl RequestTag {
-    /// The tag shared by all [renewal entries](FieldEntry::renewal), which merges tell apart by dot only.
-    const RENEWAL: Self = Self(0);
+    /// The tag shared by all [renewal entries](FieldEntry::for_ttl_renewal), which merges tell apart by dot only.
+    const TTL_RENEWAL: Self = Self(0);
 
-    pub(super) fn of(op: OpHash, request_hash: u32) -> Self {
+    pub(super) fn from_op_and_request(op: OpHash, request_hash: u32) -> Self {
         Self(xxh3_64_with_seed(&op.to_bytes(), request_hash.into()))
     }
 }
@@ -38,7 +38,7 @@ pub(crate) struct EntryOrigin {
 
 impl EntryOrigin {
     /// Orders concurrent values consistently across all fields. Readers see the value of the highest rank.
-    pub(super) const fn rank(&self) -> (u64, RequestTag) {
+    pub(super) const fn conflict_rank(&self) -> (u64, RequestTag) {
         (self.date_ms, self.tag)
     }
 }
@@ -53,7 +53,7 @@ pub(crate) struct Expiry {
 
 impl Expiry {
     /// The default of never expiring. Any explicitly set expiry wins over it in a merge.
-    pub(crate) const UNSET: Self = Self {
+    pub(crate) const NO_EXPIRY: Self = Self {
         set_at_ms: 0,
         end_ms: u64::MAX,
     };
@@ -61,7 +61,7 @@ impl Expiry {
 
 /// The value that a write has assigned to a field.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Content {
+pub(crate) enum FieldContent {
     /// The field is an object, even if it has no fields itself.
     Object,
     /// The JSON text of a scalar or an array.
@@ -74,7 +74,7 @@ pub(crate) enum Content {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct FieldEntry {
     pub(crate) origin: EntryOrigin,
-    pub(crate) content: Content,
+    pub(crate) content: FieldContent,
     /// The document's expiry after the last write that has seen this entry.
     pub(crate) expiry: Expiry,
     /// True if a write of lower rank has replaced this entry. The entry is kept, hidden, because the retries
@@ -87,21 +87,21 @@ pub(crate) struct FieldEntry {
 impl FieldEntry {
     /// Returns the root entry for a TTL renewal. It carries the new expiry even if concurrent writes replace
     /// all other entries. It is marked superseded and has no content, so it cannot undo a concurrent delete.
-    pub(super) fn renewal(origin: EntryOrigin, expiry: Expiry) -> Self {
+    pub(super) fn for_ttl_renewal(origin: EntryOrigin, expiry: Expiry) -> Self {
         Self {
             origin: EntryOrigin {
-                tag: RequestTag::RENEWAL,
+                tag: RequestTag::TTL_RENEWAL,
                 ..origin
             },
-            content: Content::Expired,
+            content: FieldContent::Expired,
             expiry,
             is_superseded: true,
             supersedes: Box::default(),
         }
     }
 
-    pub(super) fn is_renewal(&self) -> bool {
-        self.origin.tag == RequestTag::RENEWAL
+    pub(super) fn is_ttl_renewal(&self) -> bool {
+        self.origin.tag == RequestTag::TTL_RENEWAL
     }
 }
 
@@ -123,12 +123,12 @@ pub struct Document {
     /// When the last delete was applied, in Unix milliseconds; zero if never.
     pub(crate) deleted_at_ms: u64,
     /// Present only in a [delta](super::delta) whose `root` has just the changed fields.
-    pub(crate) omitted: Option<OmittedFields>,
+    pub(crate) omitted: Option<DeltaOmittedFields>,
 }
 
 /// What a replica needs to fill in the fields that a delta omits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct OmittedFields {
+pub(crate) struct DeltaOmittedFields {
     /// The hash of all entries of the whole document.
     pub(crate) hash: u64,
     /// The expiry of the omitted entries. A write with a TTL changes it in every field.
@@ -163,7 +163,7 @@ impl Field {
         str::from_utf8(&self.name).unwrap_or_default()
     }
 
-    pub(super) fn position(&self, name: &[u8]) -> Result<usize, usize> {
+    pub(super) fn child_index(&self, name: &[u8]) -> Result<usize, usize> {
         self.children
             .binary_search_by(|child| child.name[..].cmp(name))
     }
@@ -177,7 +177,9 @@ impl Field {
 
     /// Adds an empty child for each of the distinct `names` that has none.
     pub(super) fn add_children<'a>(&mut self, names: impl Iterator<Item = &'a [u8]>) {
-        let new: Vec<_> = names.filter(|name| self.position(name).is_err()).collect();
+        let new: Vec<_> = names
+            .filter(|name| self.child_index(name).is_err())
+            .collect();
         if !new.is_empty() {
             self.children.reserve_exact(new.len());
             self.children.extend(new.into_iter().map(|name| Self {
@@ -200,7 +202,7 @@ impl Field {
         self.for_each_field(&mut |field| field.entries.iter().for_each(&mut visit));
     }
 
-    pub(super) fn has_entry(&self, test: impl Fn(&FieldEntry) -> bool) -> bool {
+    pub(super) fn any_entry_matches(&self, test: impl Fn(&FieldEntry) -> bool) -> bool {
         let mut is_found = false;
         self.for_each_entry(|entry| is_found |= test(entry));
         is_found

@@ -6,16 +6,18 @@ use bytes::Bytes;
 use quorate_wire::{Limit, OpIdParts};
 
 use super::{
-    edit::{Edit, EditKind, Editor, OVERSIZE_FIELDS_MAX, ReplaceScope, fields_read_by_client},
-    state::{Content, Document, EntryOrigin, Expiry, FieldEntry, RequestTag},
-    view::{DocumentSize, View},
+    edit::{
+        Edit, EditKind, Editor, MERGED_DOCUMENT_FIELDS_MAX, ReplaceScope, fields_read_by_client,
+    },
+    resolved_view::{DocumentSize, View},
+    state::{Document, EntryOrigin, Expiry, FieldContent, FieldEntry, RequestTag},
 };
 use crate::model::{
     json,
     versions::{
-        context::Context,
+        causal_context::Context,
         dot::short_hash,
-        dot_allocation::{ApplyOutcome, DotAllocator, VersionWrite, coordinate},
+        dot_allocation::{ApplyOutcome, DotAllocator, VersionWrite, apply_client_write},
         version_set::{VersionSet, superseded_op},
         write_checks::{Precondition, Rejection, WriteChecks},
     },
@@ -29,25 +31,25 @@ pub(crate) fn apply(
     local: Option<&VersionSet>,
     allocator: &mut DotAllocator,
     mut write: VersionWrite,
-    admission: &WriteChecks,
+    checks: &WriteChecks,
     edit: Edit,
 ) -> Result<ApplyOutcome, Rejection> {
-    let tag = RequestTag::of(write.op.hash(), short_hash(write.request_hash));
+    let tag = RequestTag::from_op_and_request(write.op.hash(), short_hash(write.request_hash));
     let absent = (VersionSet::new(), Document::default());
     let before = local.unwrap_or(&absent.0);
     let old = before.document().unwrap_or(&absent.1);
-    if old.root.has_entry(|entry| entry.origin.tag == tag) {
+    if old.root.any_entry_matches(|entry| entry.origin.tag == tag) {
         return Ok(ApplyOutcome::AlreadyApplied);
     }
     write.value.take_if(|_| edit.kind == EditKind::Renew);
     if before.find_op(write.op).is_none() {
-        check_applicable(before, &write, admission, edit)?;
-        admission.check(local, &write)?;
+        check_applicable(before, &write, checks, edit)?;
+        checks.check_disk_and_precondition(local, &write)?;
     }
     let object = write
         .value
         .as_ref()
-        .map(|text| json::parse_with_limit(text, OVERSIZE_FIELDS_MAX.max(edit.fields_max)))
+        .map(|text| json::parse_with_limit(text, MERGED_DOCUMENT_FIELDS_MAX.max(edit.fields_max)))
         .transpose();
     let object = object
         .map_err(|_| Rejection::Invalid("the value is not a JSON object".into()))?
@@ -62,11 +64,11 @@ pub(crate) fn apply(
         return Ok(coordinated);
     };
     let is_live = before.live_values(write.now_ms).next().is_some();
-    let view = View::of(old);
+    let view = View::from_document(old);
     let expiry = next_expiry(old, is_live, &write, edit);
     let mut new = with_expiry(old, is_live.then_some(expiry), write.now_ms);
     let has_expired = !is_live && view.expiry().is_some();
-    let baseline = if edit.kind != EditKind::Put {
+    let read_fields = if edit.kind != EditKind::Put {
         None
     } else if !has_expired {
         Some(
@@ -87,36 +89,37 @@ pub(crate) fn apply(
     }
     let editor = Editor {
         kind: edit.kind,
-        source: EntryOrigin {
+        origin: EntryOrigin {
             dot: *dot,
             tag,
             date_ms: entry_date_ms(&write),
         },
         expiry,
         scope: replace_scope(&write, &context, edit),
-        replaces_expired: replaces_expired(&context, &new, edit),
-        read_fields: baseline,
-        has_stable_rank: write.sent_ms.is_none() || has_dated_id(&write),
+        replaces_expired: replaces_expired_entries(&context, &new, edit),
+        read_fields,
+        has_stable_rank: write.sent_ms.is_none() || op_id_has_timestamp(&write),
     };
     editor.apply(&mut new.root, &object);
-    if let Some(renewal) = active_renewal(old, &editor)
-        && View::of(&new).visible_value(&new.root).is_some()
+    if let Some(renewal) = ttl_renewal_entry(old, &editor)
+        && View::from_document(&new).visible_value(&new.root).is_some()
     {
         new.root.insert(renewal);
     }
     version_set.set_document(new.into());
     if write.value.is_some() {
-        check_growth(before, version_set, admission, edit)?;
+        check_growth(before, version_set, checks, edit)?;
     }
     Ok(coordinated)
 }
 
 /// Returns the renewal entry to store with this write, if the document's expiry was set by a TTL renewal.
-fn active_renewal(old: &Document, editor: &Editor<'_>) -> Option<FieldEntry> {
-    let is_in_force = |entry: &&FieldEntry| entry.is_renewal() && entry.expiry == editor.expiry;
+fn ttl_renewal_entry(old: &Document, editor: &Editor<'_>) -> Option<FieldEntry> {
+    let is_in_force = |entry: &&FieldEntry| entry.is_ttl_renewal() && entry.expiry == editor.expiry;
     let current = old.root.entries.iter().find(is_in_force).cloned();
     let is_renewal = editor.kind == EditKind::Renew;
-    current.or_else(|| is_renewal.then(|| FieldEntry::renewal(editor.source, editor.expiry)))
+    current
+        .or_else(|| is_renewal.then(|| FieldEntry::for_ttl_renewal(editor.origin, editor.expiry)))
 }
 
 /// Returns a copy of `old` without renewal entries, and with `expiry` on all live entries. Pass `None` if the
@@ -125,11 +128,11 @@ fn active_renewal(old: &Document, editor: &Editor<'_>) -> Option<FieldEntry> {
 /// The most recently expired entries are kept for a while, without content. Dropping them would act as a
 /// delete, which would override a renewal on the other side of a network partition.
 fn with_expiry(old: &Document, expiry: Option<Expiry>, now_ms: u64) -> Document {
-    let view = View::of(old);
+    let view = View::from_document(old);
     let ended = view.expiry().filter(|_| expiry.is_none());
     let kept_ms = now_ms.saturating_sub(EXPIRED_RETENTION_MS)..=now_ms;
     let mut new = old.clone();
-    new.root.entries.retain(|entry| !entry.is_renewal());
+    new.root.entries.retain(|entry| !entry.is_ttl_renewal());
     new.root.change_entries(&|entries| {
         entries.retain(|entry| {
             match (expiry, ended) {
@@ -137,11 +140,11 @@ fn with_expiry(old: &Document, expiry: Option<Expiry>, now_ms: u64) -> Document 
                     entry.expiry = expiry;
                     return true;
                 }
-                (_, Some(_)) if !view.shares_expiry(entry) => return false,
+                (_, Some(_)) if !view.was_unexpired_at_last_write(entry) => return false,
                 (_, Some(ended)) => entry.expiry = ended,
                 (_, None) => {}
             }
-            entry.content = Content::Expired;
+            entry.content = FieldContent::Expired;
             kept_ms.contains(&entry.expiry.end_ms)
         });
     });
@@ -150,15 +153,15 @@ fn with_expiry(old: &Document, expiry: Option<Expiry>, now_ms: u64) -> Document 
 
 /// True if a write also replaces expired entries. It keeps them only if the client read the document after
 /// the expiry, and so never saw their values.
-fn replaces_expired(context: &Context, document: &Document, edit: Edit) -> bool {
+fn replaces_expired_entries(context: &Context, document: &Document, edit: Edit) -> bool {
     edit.kind == EditKind::Delete || context.is_empty() || has_read_before_expiry(context, document)
 }
 
 /// True if the client read a live document, but none of the entries written since it last expired.
 fn has_read_before_expiry(context: &Context, document: &Document) -> bool {
     context.values_hash != 0
-        && !document.root.has_entry(|entry| {
-            entry.content != Content::Expired && context.vector.covers(entry.origin.dot)
+        && !document.root.any_entry_matches(|entry| {
+            entry.content != FieldContent::Expired && context.vector.covers(entry.origin.dot)
         })
 }
 
@@ -166,7 +169,7 @@ fn has_read_before_expiry(context: &Context, document: &Document) -> bool {
 fn check_applicable(
     before: &VersionSet,
     write: &VersionWrite,
-    admission: &WriteChecks,
+    checks: &WriteChecks,
     edit: Edit,
 ) -> Result<(), Rejection> {
     if write.now_ms == 0 && before.can_expire() && write.value.is_some() {
@@ -178,11 +181,11 @@ fn check_applicable(
     }
     // Let the `If-Match` check fail instead: after tombstone GC, the replica would wrongly seem to be behind.
     let is_unseen = |dot| !write.context.vector.covers(dot);
-    if admission.precondition == Precondition::Match
+    if checks.precondition == Precondition::Match
         && (!is_live
             || before
                 .document()
-                .is_some_and(|current| current.has_edit(is_unseen)))
+                .is_some_and(|current| current.any_edit_dot_matches(is_unseen)))
     {
         return Ok(());
     }
@@ -208,12 +211,12 @@ fn allocate_dot(
         ..VersionSet::new()
     });
     let now_ms = write.now_ms;
-    let mut coordinated = coordinate(history.as_ref(), allocator, write);
+    let mut coordinated = apply_client_write(history.as_ref(), allocator, write);
     if let ApplyOutcome::NewVersion { version_set, .. } = &mut coordinated
         && let Some((_, version)) = version_set.siblings.pop()
     {
         let recent = &mut version_set.recent_ops;
-        let at_ms = recent.replacement_time_ms(version.written_at_ms.max(now_ms), now_ms);
+        let at_ms = recent.superseded_at_ms(version.written_at_ms.max(now_ms), now_ms);
         recent.insert(superseded_op(&version, at_ms));
         recent.evict_oldest(now_ms);
     }
@@ -223,15 +226,15 @@ fn allocate_dot(
 /// Returns the time for a write's entries. A time from a client's UUID is capped at the present: otherwise a
 /// fast client clock would keep the retry of a later write from replacing these entries.
 fn entry_date_ms(write: &VersionWrite) -> u64 {
-    if write.now_ms != 0 && matches!(OpIdParts::of(write.op.id), OpIdParts::UuidV7 { .. }) {
+    if write.now_ms != 0 && matches!(OpIdParts::from_op_id(write.op.id), OpIdParts::UuidV7 { .. }) {
         write.written_at_ms.min(write.now_ms)
     } else {
         write.written_at_ms
     }
 }
 
-fn has_dated_id(write: &VersionWrite) -> bool {
-    matches!(OpIdParts::of(write.op.id), OpIdParts::Sequenced { date_ms, .. } if date_ms == write.written_at_ms)
+fn op_id_has_timestamp(write: &VersionWrite) -> bool {
+    matches!(OpIdParts::from_op_id(write.op.id), OpIdParts::Sequenced { date_ms, .. } if date_ms == write.written_at_ms)
 }
 
 fn replace_scope<'a>(write: &VersionWrite, context: &'a Context, edit: Edit) -> ReplaceScope<'a> {
@@ -254,9 +257,9 @@ fn next_expiry(old: &Document, is_live: bool, write: &VersionWrite, edit: Edit) 
     let has_no_ttl = !edit.sets_expiry && write.expires_at_ms.is_none();
     let never = |set_at_ms| Expiry {
         set_at_ms,
-        ..Expiry::UNSET
+        ..Expiry::NO_EXPIRY
     };
-    let least_ms = match View::of(old).expiry() {
+    let least_ms = match View::from_document(old).expiry() {
         // Override only the expiry that has passed, so that a concurrent renewal on another replica wins.
         Some(current) if !is_live && has_no_ttl && current.end_ms <= date_ms => {
             return never(current.set_at_ms.saturating_add(1));
@@ -285,13 +288,13 @@ fn next_expiry(old: &Document, is_live: bool, write: &VersionWrite, edit: Edit) 
 fn check_growth(
     before: &VersionSet,
     after: &VersionSet,
-    admission: &WriteChecks,
+    checks: &WriteChecks,
     edit: Edit,
 ) -> Result<(), Rejection> {
     let [(old, old_text), (new, new_text)] = [before, after].map(|state| {
         let size = state
             .document()
-            .map(|document| DocumentSize::of(&document.root));
+            .map(|document| DocumentSize::measure(&document.root));
         let text = state
             .siblings()
             .find_map(|(_, version)| version.value.as_ref());
@@ -315,7 +318,7 @@ fn check_growth(
             )));
         }
     }
-    if new.siblings_per_field > admission.siblings_max.max(old.siblings_per_field) {
+    if new.siblings_per_field > checks.siblings_max.max(old.siblings_per_field) {
         return Err(Rejection::TooManySiblings(old.siblings_per_field));
     }
     Ok(())

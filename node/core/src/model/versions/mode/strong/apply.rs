@@ -10,8 +10,8 @@ use crate::model::{
     json::{self, Object},
     versions::{
         dot::{OpId, short_hash},
+        last_op_per_writer::TimestampedOp,
         version_set::{RECENT_WINDOW_MS, Sibling, VersionSet},
-        writer_table::DatedOp,
     },
 };
 
@@ -59,7 +59,7 @@ pub(crate) struct BucketVersionFloor {
 
 impl BucketVersionFloor {
     /// Returns the bounds for a key with this GC epoch.
-    pub(crate) const fn of_key(self, gc_epoch: u64) -> VersionFloor {
+    pub(crate) const fn key_version_floor(self, gc_epoch: u64) -> VersionFloor {
         VersionFloor {
             bucket: self.version,
             gc_epoch: gc_epoch.saturating_sub(self.gc_epoch),
@@ -67,7 +67,7 @@ impl BucketVersionFloor {
     }
 
     /// Returns the lowest GC epoch at which a newly created key numbers its versions from `version` or above.
-    pub(crate) const fn gc_epoch_for(self, version: u64) -> u64 {
+    pub(crate) const fn min_gc_epoch_for_version(self, version: u64) -> u64 {
         version
             .saturating_sub(self.version)
             .saturating_add(self.gc_epoch)
@@ -87,7 +87,7 @@ pub struct VersionFloor {
 
 impl VersionFloor {
     /// The version of a key before its first write.
-    const fn unwritten_version(self) -> u64 {
+    const fn version_before_first_write(self) -> u64 {
         self.bucket.saturating_add(self.gc_epoch)
     }
 }
@@ -114,7 +114,7 @@ pub struct StrongCommand {
     /// rejected, the key then remembers the rejection, so that every attempt gets the same response.
     pub may_run_elsewhere: bool,
     /// Evidence that this is not the retry of an operation whose id the key has already forgotten.
-    pub dedup_proof: DedupProof,
+    pub dedup_proof: NotARetryProof,
     /// When the client first sent the operation, in Unix milliseconds; the same in every attempt. Zero
     /// if unknown.
     pub sent_ms: u64,
@@ -126,7 +126,7 @@ pub struct StrongCommand {
 /// evidence is the list of operations that the key remembered when the request arrived. A key forgets
 /// oldest first: while it remembers one of these, it has forgotten nothing that was applied later.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum DedupProof {
+pub enum NotARetryProof {
     /// The key's state has not changed since the request arrived, so no operation id was forgotten meanwhile.
     StateUnchanged,
     /// Identifies, by the hashes of their ballots, the operations that the key remembered when the
@@ -139,7 +139,7 @@ pub enum DedupProof {
 
 /// Returns the ballot hashes of the operations that a strong key's state remembers.
 pub(crate) fn ballot_hashes(state: &VersionSet) -> Arc<[u64]> {
-    let ops = state.strong().map_or(&[][..], |strong| &strong.ops);
+    let ops = state.strong_state().map_or(&[][..], |strong| &strong.ops);
     ops.iter().map(|known| known.ballot_hash).collect()
 }
 
@@ -161,24 +161,24 @@ impl StrongState {
     /// True if the key remembers enough to recognise `command` as a retry. If the command is not
     /// found, it is then certainly new.
     fn can_detect_retry(&self, command: &StrongCommand, now_ms: u64) -> bool {
-        let dated = DatedOp {
+        let dated = TimestampedOp {
             at_ms: command.sent_ms,
             op: command.op.hash(),
         };
         if self
             .writer_table
             .iter()
-            .any(|last| last.dated_op().subsumes(dated))
+            .any(|last| last.timestamped_op().displaces_earlier_op(dated))
         {
             return false;
         }
         let known = match &command.dedup_proof {
-            DedupProof::StateUnchanged => true,
-            DedupProof::OpsAtArrival(ballot_hashes) => self
+            NotARetryProof::StateUnchanged => true,
+            NotARetryProof::OpsAtArrival(ballot_hashes) => self
                 .ops
                 .iter()
                 .any(|known| ballot_hashes.contains(&known.ballot_hash)),
-            DedupProof::SendTimeOnly => false,
+            NotARetryProof::SendTimeOnly => false,
         };
         // Every other operation that was dropped was sent no later than `dedup_horizon_ms`, so a command that
         // was sent later is not one of them.
@@ -218,8 +218,8 @@ struct UpdateResult {
 impl NextState {
     fn new(base: &VersionSet, floor: VersionFloor) -> Self {
         let last = base.siblings().next().map(|(_, sibling)| sibling.clone());
-        let strong = base.strong().cloned().unwrap_or_else(|| StrongState {
-            version: floor.unwritten_version(),
+        let strong = base.strong_state().cloned().unwrap_or_else(|| StrongState {
+            version: floor.version_before_first_write(),
             ..StrongState::default()
         });
         let last = last.unwrap_or_else(|| Sibling {
@@ -260,7 +260,7 @@ impl NextState {
         // A key below the floor keeps its version until its next write, so that the holder of a lock can
         // still renew it. That write jumps above all versions that may have been lost.
         if self.strong.version < self.floor.bucket {
-            self.strong.version = self.floor.unwritten_version();
+            self.strong.version = self.floor.version_before_first_write();
         }
         self.strong.version += 1;
         self.changed = true;
@@ -313,7 +313,7 @@ impl NextState {
             Ok(UpdateResult {
                 value,
                 number,
-                json_tree: tree,
+                json_tree,
             }) => {
                 self.op = command.op;
                 self.request_hash = command.request_hash;
@@ -326,8 +326,8 @@ impl NextState {
                     self.content_type.clone_from(&command.content_type);
                 }
                 let version = self.write(value, expires, now_ms);
-                if tree.is_some() {
-                    self.json_tree = OnceCell::from(tree);
+                if json_tree.is_some() {
+                    self.json_tree = OnceCell::from(json_tree);
                     self.content_type.get_or_insert_with(json::content_type);
                 }
                 OpOutcome::Applied { version, number }
@@ -368,7 +368,7 @@ impl NextState {
             return Err(OpRejection::ConditionFailed);
         }
         let current = self.value.as_deref();
-        let mut tree = None;
+        let mut json_tree = None;
         let (value, number) = match &command.update {
             Update::Set(value) => (value.clone(), None),
             Update::Increment(by) => {
@@ -384,7 +384,7 @@ impl NextState {
                 (Some(value.freeze()), None)
             }
             Update::Patch(patch) => {
-                let patched = tree.insert(self.patched(patch)?);
+                let patched = json_tree.insert(self.patched_document(patch)?);
                 (Some(json::render(patched)), None)
             }
             Update::Renew | Update::Read | Update::Expire(_) => (self.value.clone(), None),
@@ -395,11 +395,11 @@ impl NextState {
         Ok(UpdateResult {
             value,
             number,
-            json_tree: tree,
+            json_tree,
         })
     }
 
-    fn patched(&self, patch: &Object) -> Result<Object, OpRejection> {
+    fn patched_document(&self, patch: &Object) -> Result<Object, OpRejection> {
         let current = self.json_tree.get_or_init(|| match &self.value {
             Some(value) => json::parse(value).ok(),
             None => Some(Object::new()),
@@ -438,7 +438,7 @@ pub fn apply(
     let ballot_hash = ballot.short_hash();
     let results = commands.iter().map(|command| {
         let is_new = base
-            .strong()
+            .strong_state()
             .is_none_or(|strong| strong.can_detect_retry(command, now_ms));
         draft.apply(command, is_new, ballot_hash, now_ms)
     });
@@ -459,7 +459,7 @@ pub fn with_new_ballot(
     now_ms: u64,
 ) -> VersionSet {
     let mut draft = NextState::new(base, floor);
-    if base.strong().is_none() {
+    if base.strong_state().is_none() {
         draft.strong.modified_ms = now_ms;
         draft.written_at_ms = now_ms;
     }
@@ -478,7 +478,7 @@ impl NextState {
             written_at_ms: self.written_at_ms,
             expires_at_ms: self.expires_at_ms,
         };
-        VersionSet::of_strong(ballot, sibling, self.strong)
+        VersionSet::from_strong_state(ballot, sibling, self.strong)
     }
 }
 

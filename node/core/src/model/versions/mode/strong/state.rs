@@ -9,8 +9,8 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::model::versions::{
     dot::{Actor, OpHash},
-    timestamp::HlcTimestamp,
-    writer_table::{self, DatedOp},
+    hlc_timestamp::HlcTimestamp,
+    last_op_per_writer::{self, TimestampedOp},
 };
 
 /// A strong key remembers at least this many of its latest operations, with their outcomes, for retries.
@@ -41,13 +41,13 @@ impl Round {
 
     /// The round's number within its ring epoch.
     #[must_use]
-    pub const fn number(self) -> u64 {
+    pub const fn round_number(self) -> u64 {
         self.sequence.get() & u32::MAX as u64
     }
 
     /// Returns a lower bound of all Paxos rounds whose `sequence` field has this value.
     #[must_use]
-    pub const fn first(sequence: u64) -> Self {
+    pub const fn lowest_with_sequence(sequence: u64) -> Self {
         Self {
             sequence: HlcTimestamp::new(sequence),
             actor: Actor {
@@ -107,7 +107,7 @@ impl StrongState {
         if excess == 0 {
             return;
         }
-        // The writer table skips operations, so it cannot support a `DedupProof` and needs no ballot hashes.
+        // The writer table skips operations, so it cannot support a `NotARetryProof` and needs no ballot hashes.
         let leaving = self.ops.drain(..excess).map(|recorded| RecordedOp {
             ballot_hash: 0,
             ..recorded
@@ -115,9 +115,9 @@ impl StrongState {
         let unlisted = self.writer_table.iter().copied().chain(leaving).collect();
         let since_ms = self.ops.iter().map(|recorded| recorded.sent_ms).min();
         let since_ms = since_ms.unwrap_or(0);
-        self.writer_table = writer_table::build_writer_table(
+        self.writer_table = last_op_per_writer::build_writer_table(
             unlisted,
-            RecordedOp::dated_op,
+            RecordedOp::timestamped_op,
             since_ms,
             &mut self.dedup_horizon_ms,
         )
@@ -152,8 +152,8 @@ pub struct RecordedOp {
 }
 
 impl RecordedOp {
-    pub(super) const fn dated_op(&self) -> DatedOp {
-        DatedOp {
+    pub(super) const fn timestamped_op(&self) -> TimestampedOp {
+        TimestampedOp {
             at_ms: self.sent_ms,
             op: self.op,
         }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use proptest::prelude::*;
 
 use crate::{
-    effect::event::Event,
+    effect::observability_event::Event,
     message::{
         Message, RpcId,
         handoff::{Handoff, HandoffRecord},
@@ -14,7 +14,8 @@ use crate::{
     model::gc_epoch::GcEpoch,
     node::fixture::{Fixture, record_key},
     storage::{
-        Table, identity::incarnation_table::DirectoryVerdict, merkle_format, merkle_trie::Depth,
+        Table, data_dir_identity::member_incarnations::DataDirVerdict, merkle_format,
+        merkle_trie::Depth,
     },
 };
 
@@ -23,7 +24,9 @@ impl Fixture {
     pub(crate) fn deepen_trees_at(&mut self, sizes: [u32; 2]) {
         let shared = &mut self.node.shared;
         shared.cluster.limits.tree_depth_thresholds = sizes;
-        shared.replica.set_tree_depth(shared.cluster.tree_depth());
+        shared
+            .replica
+            .set_tree_depth(shared.cluster.merkle_tree_depth());
         self.node
             .components
             .derived_tables()
@@ -48,8 +51,8 @@ fn keys_sharing_leaves(fixture: &Fixture) -> Vec<String> {
 
 /// Asserts that the stored leaf hashes match the records. Returns true if a restart would use them.
 fn check_stored_hashes(fixture: &Fixture) -> bool {
-    let objects = fixture.table(Table::Objects);
-    let stored = fixture.table(Table::Trees);
+    let objects = fixture.table_contents(Table::Objects);
+    let stored = fixture.table_contents(Table::Trees);
     let is_sealed = stored.iter().any(|(key, _)| key.len() == 1);
     let differs = fixture.node.view().audit_stored_tree(&objects, stored);
     assert_eq!(differs, None);
@@ -60,7 +63,7 @@ fn is_ready(fixture: &Fixture) -> bool {
     let differs = fixture
         .node
         .view()
-        .audit_tree(&fixture.table(Table::Objects));
+        .audit_merkle_tree(&fixture.table_contents(Table::Objects));
     assert_eq!(differs, None);
     fixture.node.view().is_tree_ready()
 }
@@ -108,8 +111,8 @@ proptest! {
                 TestStep::Delete(key) => {
                     fixture.delete(&keys[key], None);
                 }
-                TestStep::ToggleDiskStall if is_stalled => fixture.release_disk(),
-                TestStep::ToggleDiskStall => fixture.hold_disk(),
+                TestStep::ToggleDiskStall if is_stalled => fixture.release_disk_completions(),
+                TestStep::ToggleDiskStall => fixture.hold_disk_completions(),
                 TestStep::ToggleDiskFull => fixture.is_disk_full = !fixture.is_disk_full,
                 TestStep::AdvanceTime(ms) => fixture.advance_ms(ms),
                 TestStep::Restart => fixture.restart(),
@@ -123,7 +126,7 @@ proptest! {
             check_stored_hashes(&fixture);
         }
         fixture.is_disk_full = false;
-        fixture.release_disk();
+        fixture.release_disk_completions();
         // Wait until the background scan resumes. It pauses as long as its last page took, which is at
         // most the duration of all test steps.
         fixture.advance_ms(60 * 1_500 + 5_000);
@@ -143,7 +146,7 @@ fn restart_restores_merkle_trees_without_reading_records() {
     assert!(check_stored_hashes(&fixture));
     // Put a record directly into the store. A Merkle tree rebuilt from the records would include it; a
     // tree restored from stored hashes would not.
-    let planted = fixture.record("unknown", "value");
+    let planted = fixture.peer_record("unknown", "value");
     fixture.store_raw("unknown", planted);
     fixture.restart();
     fixture.advance_ms(2_000);
@@ -158,10 +161,10 @@ fn merkle_trees_become_ready_after_stalled_disk_read() {
     fixture.put("key", |_| ());
     fixture.advance_ms(2_000);
     fixture.restart();
-    fixture.hold_disk();
+    fixture.hold_disk_completions();
     fixture.advance_ms(2_000);
     assert!(!fixture.node.view().is_tree_ready());
-    fixture.release_disk();
+    fixture.release_disk_completions();
     fixture.advance_ms(10_000);
     assert!(is_ready(&fixture) && check_stored_hashes(&fixture));
 }
@@ -173,7 +176,7 @@ fn invalidated_merkle_trees_are_rebuilt_from_records() {
         fixture.put(&key, |_| ());
     }
     fixture.advance_ms(2_000);
-    fixture.write(vec![merkle_format::invalidate_trees()]);
+    fixture.write_to_disk(vec![merkle_format::invalidate_trees()]);
     fixture.store_raw("unknown", Bytes::from_static(b"rotten"));
     assert!(!check_stored_hashes(&fixture));
     fixture.restart();
@@ -188,7 +191,7 @@ fn stored_hashes_are_ignored_unless_last_process_renewed_seal() {
     fixture.advance_ms(2_000);
     fixture.restart();
     // Imitate a release that changes records but updates neither the leaf hashes nor their validity seal.
-    let planted = fixture.record("unknown", "value");
+    let planted = fixture.peer_record("unknown", "value");
     fixture.store_raw("unknown", planted);
     fixture.restart();
     fixture.advance_ms(2_000);
@@ -206,11 +209,11 @@ fn quarantine_invalidates_stored_merkle_hashes() {
     fixture.put("key", |write| write.w = Some(1));
     fixture.advance_ms(2_000);
     assert!(check_stored_hashes(&fixture));
-    fixture.directory_verdict = Some(DirectoryVerdict::Rejected);
+    fixture.directory_verdict = Some(DataDirVerdict::Rejected);
     fixture.put("another", |write| write.w = Some(1));
-    fixture.hold_disk();
+    fixture.hold_disk_completions();
     fixture.advance_ms(2_500);
-    fixture.release_disk();
+    fixture.release_disk_completions();
     assert_eq!(fixture.quarantined_count(), 2);
     assert!(!check_stored_hashes(&fixture));
 }
@@ -232,13 +235,13 @@ fn batch_stores_leaf_hashes_at_newly_adopted_depth() {
     let mut fixture = Fixture::new(3);
     fixture.advance_ms(3_000);
     fixture.node.shared.cluster.limits.tree_depth_thresholds = [1, 1];
-    fixture.adopt(&fixture.config().with_access(Vec::new()));
+    fixture.adopt_config(&fixture.config().with_access_rules(Vec::new()));
     fixture.advance_ms(3_000);
     // The records of a handoff share one batch. Some shared a leaf at the old depth.
     let keys = keys_sharing_leaves(&fixture);
     let records = keys.iter().map(|key| HandoffRecord {
         key: fixture.record_key(key),
-        record: fixture.record(key, "value"),
+        record: fixture.peer_record(key, "value"),
         hash: None,
         gc_epoch: GcEpoch::ZERO,
     });
@@ -250,6 +253,6 @@ fn batch_stores_leaf_hashes_at_newly_adopted_depth() {
         },
     };
     fixture.receive(2, handoff);
-    assert!(keys.iter().all(|key| fixture.stored(key).is_some()));
+    assert!(keys.iter().all(|key| fixture.stored_record(key).is_some()));
     assert!(is_ready(&fixture) && check_stored_hashes(&fixture));
 }

@@ -2,12 +2,12 @@
 
 use proptest::{collection::vec, prelude::*};
 
-use super::replicas::{Replicas, Request};
-use crate::model::{json::sample, versions::mode::document::edit::EditKind};
+use super::replica_fixture::{Replicas, Request};
+use crate::model::{json::test_documents, versions::mode::document::edit::EditKind};
 
 #[test]
 fn document_patch_matches_rfc_7396_examples() {
-    for [target, patch, result] in sample::RFC_EXAMPLES {
+    for [target, patch, result] in test_documents::RFC_EXAMPLES {
         let mut replicas = Replicas::new();
         replicas.write(0, &Request::new(EditKind::Put, 1, target));
         replicas.converge();
@@ -20,8 +20,8 @@ proptest! {
     /// Each change arrives as a patch or as a put of its result, through any replica and with any date.
     #[test]
     fn sequential_writes_match_json_patch_crate(
-        mut expected in sample::object(),
-        changes in vec((sample::object(), 0..3_usize, 0..9_u64, any::<[bool; 2]>()), 1..10),
+        mut expected in test_documents::arbitrary_object(),
+        changes in vec((test_documents::arbitrary_object(), 0..3_usize, 0..9_u64, any::<[bool; 2]>()), 1..10),
     ) {
         let mut replicas = Replicas::new();
         replicas.write(0, &Request::new(EditKind::Put, 500, &expected.to_string()));

@@ -1,0 +1,624 @@
+//! The connections of a client, and the ring that decides which one to use.
+//!
+//! Connections are opened on demand. A background task detects unresponsive nodes and reopens lost
+//! connections, so that requests rarely have to wait for either.
+
+use std::{
+    sync::{
+        Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use arc_swap::ArcSwapOption;
+use quinn::Endpoint;
+use quorate_ring::{MAIN_SITE, Ring};
+use tokio::{
+    task::JoinSet,
+    time::{Instant, MissedTickBehavior, interval, sleep, timeout, timeout_at},
+};
+use tokio_util::{
+    sync::{CancellationToken, DropGuard},
+    task::TaskTracker,
+};
+
+use crate::{
+    backpressure::{AdmissionQueue, OperationTimeout},
+    cluster_clock::ClusterClock,
+    contexts_and_ids::OpId,
+    error::ConnectError,
+    handshake,
+    io_runtime::IoRuntime,
+    long_poll_failover::RecentlyFailedNodes,
+    node_connection::NodeConnection,
+    node_selection::{SelectionPolicy, splitmix64},
+    node_state::{DialError, DialErrorKind, FAILOVER_AFTER, NodeLink},
+    profile::Profile,
+    routing_table::{Route, RoutingTable, TimeAndRandomness},
+    tls::Credentials,
+    transport,
+    transport::close,
+};
+use quorate_wire::{OpIdAllocator, Request, Response, RingReply, decode_body};
+
+/// The maximum number of long polls in flight. Below one connection's limit, so other requests still fit.
+const LONG_POLLS_MAX: usize = 12_288;
+/// How long a closing client waits to release its locks, or to notify the nodes.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The timeout of one connection attempt, equal to a node's handshake timeout.
+const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the client waits for one seed address (a node listed in the profile) before it also dials
+/// the next.
+const SEED_DIAL_STAGGER: Duration = Duration::from_millis(200);
+/// Timeout of a request for a newer ring.
+const RING_FETCH_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often the background task checks for unresponsive nodes, and reconnects to lost ones.
+const MAINTENANCE_PERIOD: Duration = Duration::from_millis(50);
+
+/// The options set through a [`ClientBuilder`](crate::ClientBuilder).
+#[derive(Clone, Debug)]
+pub(crate) struct ClientSettings {
+    pub(crate) profile: Profile,
+    pub(crate) timeout: OperationTimeout,
+    pub(crate) pinned_node: Option<String>,
+    pub(crate) in_flight_max: usize,
+    pub(crate) discovers_nodes: bool,
+}
+
+/// The connections and the ring, shared by all clones of a client.
+#[derive(Debug)]
+pub(crate) struct Pool {
+    credentials: Credentials,
+    endpoint: Endpoint,
+    /// The nodes at the addresses in the profile (the seeds). Used when no member of the ring can be reached.
+    seeds: Vec<Arc<NodeLink>>,
+    pinned: Option<Arc<NodeLink>>,
+    /// The site whose nodes this client uses: from the profile, or else that of the first node to respond.
+    site: OnceLock<String>,
+    routing_table: ArcSwapOption<RoutingTable>,
+    ring_update_lock: Mutex<()>,
+    /// False if only the seeds may be dialled.
+    discovers_nodes: bool,
+    pub(crate) operation_queue: AdmissionQueue,
+    pub(crate) long_poll_queue: AdmissionQueue,
+    pub(crate) failover: RecentlyFailedNodes,
+    pub(crate) clock: ClusterClock,
+    /// Held while one write fetches the cluster's time, so that concurrent writes share the result.
+    pub(crate) clock_sync_lock: tokio::sync::Mutex<()>,
+    writers: Mutex<OpIdAllocator>,
+    next_rng_seed: AtomicU64,
+    tracker: TaskTracker,
+    pub(crate) runtime: IoRuntime,
+    /// The tasks that take, renew and release locks.
+    pub(crate) lock_tasks: TaskTracker,
+    /// Signals the start of shutdown. It fires before `stop`, while locks can still be released.
+    pub(crate) closing: CancellationToken,
+    pub(crate) stop: CancellationToken,
+    _stop_on_drop: DropGuard,
+}
+
+impl Pool {
+    /// Connects to the first node that responds, and gets the ring from it.
+    pub(crate) async fn connect(
+        settings: ClientSettings,
+        runtime: IoRuntime,
+    ) -> Result<Arc<Self>, ConnectError> {
+        let profile = &settings.profile;
+        let credentials = profile.credentials()?;
+        let stop = CancellationToken::new();
+        let link = |address: &str| Arc::new(NodeLink::new(None, address.to_owned()));
+        let pool = Arc::new(Self {
+            credentials,
+            endpoint: transport::client_endpoint()?,
+            seeds: profile.nodes.iter().map(|address| link(address)).collect(),
+            pinned: settings.pinned_node.as_deref().map(link),
+            site: profile
+                .site
+                .clone()
+                .map_or_else(OnceLock::new, OnceLock::from),
+            routing_table: ArcSwapOption::empty(),
+            ring_update_lock: Mutex::new(()),
+            discovers_nodes: settings.discovers_nodes,
+            operation_queue: AdmissionQueue::new(settings.in_flight_max),
+            long_poll_queue: AdmissionQueue::new(LONG_POLLS_MAX),
+            failover: RecentlyFailedNodes::default(),
+            clock: ClusterClock::default(),
+            clock_sync_lock: tokio::sync::Mutex::default(),
+            writers: Mutex::default(),
+            next_rng_seed: AtomicU64::new(random_seed()?),
+            tracker: TaskTracker::new(),
+            runtime,
+            lock_tasks: TaskTracker::new(),
+            closing: stop.child_token(),
+            stop: stop.clone(),
+            _stop_on_drop: stop.drop_guard(),
+        });
+        match timeout(settings.timeout.duration(), pool.clone().bootstrap()).await {
+            Ok(result) => result?,
+            Err(_) => return Err(pool.connect_error()),
+        }
+        let maintenance = maintain_connections(Arc::downgrade(&pool), pool.stop.clone());
+        // If the runtime shuts down, it drops this task and the guard, which closes the client.
+        let open = pool.stop.clone().drop_guard();
+        pool.tracker.spawn(async move {
+            maintenance.await;
+            drop(open);
+        });
+        Ok(pool)
+    }
+
+    async fn bootstrap(self: Arc<Self>) -> Result<(), ConnectError> {
+        let is_site_given = self.site.get().is_some();
+        let mut seeds = self.initial_contact_nodes().to_vec();
+        let mut rejection = None;
+        let (connection, ring) = loop {
+            if let Some((position, connection)) = self.connect_to_any_seed(&seeds).await {
+                if self.is_pinned_to_node() {
+                    return Ok(());
+                }
+                match self.fetch_ring(&connection).await {
+                    Ok(ring) => break (connection, ring),
+                    // This seed node may not have joined the cluster yet, so try the other seeds.
+                    Err(why) => rejection = Some(ConnectError::Ring(why)),
+                }
+                seeds.remove(position);
+                continue;
+            }
+            // Retry only if a seed timed out, since it may just be slow. The caller's timeout ends this loop.
+            let mut errors = seeds.iter().filter_map(|link| link.last_error());
+            let is_slow = errors.any(|error| error.cause == DialErrorKind::TimedOut);
+            if !is_slow || self.permanent_connect_error().is_some() {
+                return Err(rejection.unwrap_or_else(|| self.connect_error()));
+            }
+            sleep(SEED_DIAL_STAGGER).await;
+        };
+        if !is_site_given && ring.sites().any(|site| site != self.site()) {
+            self.check_seeds_share_site(&ring).await?;
+        }
+        self.install_ring(ring);
+        self.reuse_seed_connection(connection);
+        Ok(())
+    }
+
+    /// Fails if the seed nodes are in different sites, because the client's site would then depend on which
+    /// responds first. If the ring does not list a seed's address, connects to the seed to learn its site.
+    async fn check_seeds_share_site(self: &Arc<Self>, ring: &Ring) -> Result<(), ConnectError> {
+        let mixed = |seed: &NodeLink| {
+            ConnectError::Site(format!(
+                "the nodes in the profile are in several sites: {} is not in {}. List the nodes \
+                 of one site, or set site in the profile; the sites are {}",
+                seed.display_name(),
+                self.site(),
+                ring.sites().collect::<Vec<_>>().join(", ")
+            ))
+        };
+        let mut dials = JoinSet::new();
+        for seed in &self.seeds {
+            match ring
+                .members()
+                .iter()
+                .find(|member| member.address == seed.address)
+            {
+                Some(member) if member.site == self.site() => {}
+                Some(_) => return Err(mixed(seed)),
+                None => {
+                    let pool = self.clone();
+                    let seed = seed.clone();
+                    dials
+                        .spawn(async move { (pool.connection_to(seed.clone()).await.err(), seed) });
+                }
+            }
+        }
+        while let Some(dialled) = dials.join_next().await {
+            if let Ok((Some(error), seed)) = dialled
+                && error.cause == DialErrorKind::OtherSite
+            {
+                return Err(mixed(&seed));
+            }
+        }
+        Ok(())
+    }
+
+    /// The nodes through which the client first connects.
+    fn initial_contact_nodes(&self) -> &[Arc<NodeLink>] {
+        if self.is_pinned_to_node() {
+            self.pinned.as_slice()
+        } else {
+            &self.seeds
+        }
+    }
+
+    /// Dials the seeds with staggered starts, and returns the first connection and the position of its seed.
+    async fn connect_to_any_seed(
+        self: &Arc<Self>,
+        seeds: &[Arc<NodeLink>],
+    ) -> Option<(usize, Arc<NodeConnection>)> {
+        let mut dials = JoinSet::new();
+        let mut seeds = seeds.iter().enumerate();
+        loop {
+            if let Some((position, seed)) = seeds.next() {
+                let pool = self.clone();
+                let seed = seed.clone();
+                dials.spawn(async move {
+                    let _guard = seed.dial_lock.lock().await;
+                    pool.dial(&seed)
+                        .await
+                        .map(|connection| (position, connection))
+                });
+            }
+            tokio::select! {
+                biased;
+                done = dials.join_next() => if let Ok(Ok(connected)) = done? {
+                    return Some(connected);
+                },
+                () = sleep(SEED_DIAL_STAGGER), if seeds.len() > 0 => {}
+            }
+        }
+    }
+
+    fn permanent_connect_error(&self) -> Option<ConnectError> {
+        let mut links = self.initial_contact_nodes().iter();
+        links.find_map(|link| link.last_error()?.permanent_error(&link.display_name()))
+    }
+
+    /// Explains why the client has not connected.
+    fn connect_error(&self) -> ConnectError {
+        let links = self.initial_contact_nodes();
+        if let Some(connection) = links.iter().find_map(|link| link.connection()) {
+            return ConnectError::Ring(format!("{} did not respond in time", connection.node()));
+        }
+        let why = |link: &Arc<NodeLink>| {
+            let error = link
+                .last_error()
+                .filter(|error| error.cause != DialErrorKind::TimedOut);
+            let error = error.unwrap_or_else(|| DialError::timed_out(link));
+            format!("{}: {error}", link.display_name())
+        };
+        self.permanent_connect_error()
+            .unwrap_or_else(|| ConnectError::Unreachable {
+                tried: links.iter().map(why).collect(),
+            })
+    }
+
+    /// Returns the open connection to a node, or connects. Callable from any runtime. Waits at most
+    /// [`FAILOVER_AFTER`]; a slower attempt continues in the background, so that a retry can use it.
+    pub(crate) async fn connection_to(
+        self: &Arc<Self>,
+        link: Arc<NodeLink>,
+    ) -> Result<Arc<NodeConnection>, DialError> {
+        let dialled = async {
+            let guard = link.dial_lock.clone().lock_owned().await;
+            if let Some(connection) = link.connection() {
+                return Some(Ok(connection));
+            }
+            if let Some(error) = link.dial_error_during_backoff(Instant::now()) {
+                return Some(Err(error));
+            }
+            link.on_dial_started(Instant::now());
+            let pool = self.clone();
+            let link = link.clone();
+            let attempt = Box::pin(async move {
+                let _guard = guard;
+                pool.stop.run_until_cancelled(pool.dial(&link)).await
+            });
+            self.tracker
+                .spawn_on(attempt, &self.runtime.handle)
+                .await
+                .ok()?
+        };
+        match timeout_at(link.failover_deadline(Instant::now()), dialled).await {
+            Ok(Some(result)) => result,
+            Ok(None) => Err(DialError {
+                message: "this client was closed".to_owned(),
+                cause: DialErrorKind::Transient,
+            }),
+            Err(_) => Err(DialError::timed_out(&link)),
+        }
+    }
+
+    /// Makes one connection attempt. Must run on the client's own runtime, with `link.dial_lock` held.
+    async fn dial(self: &Arc<Self>, link: &NodeLink) -> Result<Arc<NodeConnection>, DialError> {
+        let epoch = self.epoch();
+        let open = handshake::connect_to_node(&self.endpoint, &self.credentials, link, epoch);
+        let mut open = Box::pin(timeout(DIAL_TIMEOUT, open));
+        let opened = if let Ok(opened) = timeout(FAILOVER_AFTER, &mut open).await {
+            opened
+        } else {
+            self.mark_down(link, DialError::timed_out(link));
+            open.await
+        };
+        let opened = opened.unwrap_or_else(|_| Err(DialError::timed_out(link)));
+        let opened = opened.and_then(|opened| {
+            let site = self.site.get_or_init(|| opened.site().to_owned());
+            opened.require_site(site)
+        });
+        match opened {
+            Ok(opened) => {
+                let pool = Arc::downgrade(self);
+                let on_ring_update = move |node: &str, body: &[u8]| {
+                    if let Some(pool) = pool.upgrade() {
+                        pool.on_ring_update(node, body);
+                    }
+                };
+                let quic = opened.connection;
+                let hello = &opened.reply;
+                let (send, receive) = opened.streams;
+                let reader = opened.reader;
+                let tracker = &self.tracker;
+                let connection = NodeConnection::start(
+                    quic,
+                    hello,
+                    send,
+                    receive,
+                    reader,
+                    tracker,
+                    on_ring_update,
+                );
+                link.on_connected(connection.clone());
+                if epoch != 0 && epoch < opened.reply.ring_epoch {
+                    self.tracker
+                        .spawn(refresh_ring(self.clone(), connection.clone()));
+                }
+                Ok(connection)
+            }
+            Err(error) => {
+                self.mark_down(link, error.clone());
+                Err(error)
+            }
+        }
+    }
+
+    /// Records a failed connection attempt, so that routing avoids the node until it is connected again.
+    fn mark_down(self: &Arc<Self>, link: &NodeLink, error: DialError) {
+        tracing::debug!(node = link.display_name(), %error, "cannot connect");
+        link.on_dial_failed(error, Instant::now(), self.rng_seed());
+        // The node may have a new address, so fetch the current ring from any connected node.
+        if let Some(connection) = self.any_connection() {
+            self.tracker.spawn(refresh_ring(self.clone(), connection));
+        }
+    }
+
+    /// The best node for a request among those not in `tried`.
+    pub(crate) fn choose_node(
+        &self,
+        route: Route<'_>,
+        preference: SelectionPolicy,
+        tried: &[Arc<NodeLink>],
+    ) -> Option<Arc<NodeLink>> {
+        if let Some(pinned) = &self.pinned {
+            return tried.is_empty().then(|| pinned.clone());
+        }
+        let table = self.routing_table.load();
+        let table = table.as_ref()?;
+        let inputs = TimeAndRandomness {
+            now: Instant::now(),
+            random: splitmix64(self.rng_seed()),
+        };
+        let chosen = table.choose_node(&self.seeds, route, preference, tried, inputs);
+        chosen.cloned()
+    }
+
+    /// Records a bucket's replica count, so that later requests are spread over all its replicas.
+    pub(crate) fn record_replica_count(&self, bucket: &str, count: u8) {
+        if let Some(table) = self.routing_table.load().as_ref() {
+            table.record_replica_count(bucket, count);
+        }
+    }
+
+    /// Handles a ring that a node has pushed to this client without a request.
+    fn on_ring_update(&self, node: &str, body: &[u8]) {
+        let reply = decode_body::<RingReply>(body).map_err(|error| error.to_string());
+        let ring = reply
+            .and_then(|reply| Ring::from_bytes(&reply.ring).map_err(|error| error.to_string()));
+        match ring {
+            Ok(ring) => {
+                tracing::debug!(node, epoch = %ring.epoch(), "received a ring update");
+                self.install_ring(ring);
+            }
+            Err(error) => tracing::warn!(node, error, "the node sent an invalid ring"),
+        }
+    }
+
+    pub(crate) fn site(&self) -> &str {
+        self.site.get().map_or(MAIN_SITE, String::as_str)
+    }
+
+    pub(crate) fn cluster_id(&self) -> u128 {
+        self.credentials.identity().cluster
+    }
+
+    /// True if the client is pinned to one node, which then gets every request.
+    pub(crate) const fn is_pinned_to_node(&self) -> bool {
+        self.pinned.is_some()
+    }
+
+    /// Asks one node for its ring. The caller sets a timeout.
+    async fn fetch_ring(&self, connection: &Arc<NodeConnection>) -> Result<Ring, String> {
+        let sent = Instant::now();
+        let mut pending = connection
+            .send(&Request::Ring)
+            .map_err(|error| format!("{error:?}"))?;
+        let frame = pending
+            .wait_for_response()
+            .await
+            .ok_or_else(|| format!("{} closed the connection", connection.node()))?;
+        let response = Response::decode(frame.kind, &frame.body).map_err(|e| e.to_string())?;
+        if let Response::Ring(reply) = &response {
+            self.clock
+                .record_node_time(reply.time_ms, sent, Instant::now());
+            return Ring::from_bytes(&reply.ring).map_err(|error| error.to_string());
+        }
+        if let Response::Error(body) = response {
+            return Err(body.message);
+        }
+        let kind = response.kind();
+        Err(format!(
+            "{} responded with unexpected message kind {kind}",
+            connection.node()
+        ))
+    }
+
+    /// Uses `ring` for routing, unless a newer ring is known. Of two rings with the same epoch, the
+    /// one received later wins, since it has the members' new addresses.
+    pub(crate) fn install_ring(&self, ring: Ring) {
+        let _guard = self
+            .ring_update_lock
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        let old = self.routing_table.load_full();
+        if old.as_ref().is_none_or(|old| old.is_outdated_by(&ring)) {
+            let mut table = RoutingTable::new(ring, self.site(), old.as_deref());
+            if !self.discovers_nodes {
+                table.clear_members();
+            }
+            self.routing_table.store(Some(Arc::new(table)));
+        }
+    }
+
+    /// Reuses the connection to a seed address for the ring member that runs at that address.
+    fn reuse_seed_connection(&self, connection: Arc<NodeConnection>) {
+        let table = self.routing_table.load();
+        if let Some(link) = table
+            .as_ref()
+            .and_then(|table| table.node_link_by_name(connection.node()))
+        {
+            link.on_connected(connection);
+        }
+    }
+
+    fn epoch(&self) -> u64 {
+        self.routing_table
+            .load()
+            .as_ref()
+            .map_or(0, |table| table.epoch())
+    }
+
+    /// An open connection to any member of the ring.
+    fn any_connection(&self) -> Option<Arc<NodeConnection>> {
+        let table = self.routing_table.load();
+        let mut links = table.iter().flat_map(|table| table.member_node_links());
+        links.find_map(|link| link.connection())
+    }
+
+    fn all_node_links(&self) -> Vec<Arc<NodeLink>> {
+        let table = self.routing_table.load();
+        let members = table.iter().flat_map(|table| table.member_node_links());
+        let all = members.chain(&self.seeds).chain(&self.pinned);
+        all.cloned().collect()
+    }
+
+    /// Closes all connections, and waits until the close frames have been sent.
+    pub(crate) async fn close(&self) {
+        self.closing.cancel();
+        self.lock_tasks.close();
+        // A lock that is not released in time expires with its lease.
+        let _ = timeout(CLOSE_TIMEOUT, self.lock_tasks.wait()).await;
+        self.stop.cancel();
+        // Close the endpoint before waiting for the tasks, so that unfinished connection attempts end too.
+        self.endpoint.close(close::SHUTDOWN.into(), b"");
+        self.tracker.close();
+        // A connection's tasks end once it has sent its close frame. Do not also wait for the endpoint, which
+        // lingers for three round trips (at least 80 ms) only to respond to late packets. A node that misses
+        // the close frame notices at its idle timeout.
+        self.tracker.wait().await;
+    }
+
+    /// Returns a new operation id outside the [`OpIdAllocator`], so that the caller may use it at any time.
+    pub(crate) fn new_standalone_op_id(&self) -> OpId {
+        OpId::from_parts(self.clock.time_ms(Instant::now()), random_bytes())
+    }
+
+    /// Allocates the operation id of a new write from the [`OpIdAllocator`].
+    pub(crate) fn allocate_write_op_id(&self) -> OpId {
+        let date_ms = self.clock.time_ms(Instant::now());
+        let id = self
+            .lock_op_id_allocator()
+            .allocate_op_id(date_ms, || u64::from_le_bytes(random_bytes()));
+        OpId::from_bytes(id.to_be_bytes())
+    }
+
+    pub(crate) fn lock_op_id_allocator(&self) -> MutexGuard<'_, OpIdAllocator> {
+        self.writers.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// A new seed for random choices, different each time.
+    pub(crate) fn rng_seed(&self) -> u64 {
+        self.next_rng_seed.fetch_add(1, Ordering::Relaxed)
+    }
+}
+
+impl Drop for Pool {
+    fn drop(&mut self) {
+        for link in self.all_node_links() {
+            if let Some(connection) = link.connection() {
+                connection.close(close::SHUTDOWN);
+            }
+        }
+        // Keep the I/O thread alive until the close frames have been sent.
+        let runtime = self.runtime.clone();
+        let endpoint = self.endpoint.clone();
+        self.runtime.handle.spawn(async move {
+            let _ = timeout(CLOSE_TIMEOUT, endpoint.wait_idle()).await;
+            drop(runtime);
+        });
+    }
+}
+
+fn random_bytes<const N: usize>() -> [u8; N] {
+    let mut bytes = [0; N];
+    transport::fill_random(&mut bytes).expect("the system had randomness when the client was made");
+    bytes
+}
+
+fn random_seed() -> Result<u64, ConnectError> {
+    let mut seed = [0; 8];
+    transport::fill_random(&mut seed)?;
+    Ok(u64::from_le_bytes(seed))
+}
+
+/// Fetches the ring from a node.
+async fn refresh_ring(pool: Arc<Pool>, connection: Arc<NodeConnection>) {
+    let fetched = timeout(RING_FETCH_TIMEOUT, pool.fetch_ring(&connection)).await;
+    match fetched.unwrap_or_else(|late| Err(late.to_string())) {
+        Ok(ring) => pool.install_ring(ring),
+        Err(error) => tracing::debug!(
+            node = connection.node(),
+            error,
+            "cannot fetch the newer ring"
+        ),
+    }
+}
+
+/// Closes unresponsive connections and reconnects to nodes in the background, until the client is dropped.
+async fn maintain_connections(pool: Weak<Pool>, stop: CancellationToken) {
+    let mut ticks = interval(MAINTENANCE_PERIOD);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        // Biased: stop immediately if the client is closed.
+        tokio::select! {
+            biased;
+            () = stop.cancelled() => return,
+            now = ticks.tick() => {
+                let Some(pool) = pool.upgrade() else {
+                    return;
+                };
+                check_connections(&pool, now);
+            }
+        }
+    }
+}
+
+fn check_connections(pool: &Arc<Pool>, now: Instant) {
+    for link in pool.all_node_links() {
+        if let Some(connection) = link.connection() {
+            connection.check_liveness(now);
+        } else if link.needs_dial(now) {
+            let pool = pool.clone();
+            pool.tracker.clone().spawn(async move {
+                // `dial` stores any error in the link, so the result is not needed here.
+                drop(pool.connection_to(link).await);
+            });
+        }
+    }
+}

@@ -1,0 +1,51 @@
+//! The fields that the builders of all key operations share.
+
+use std::time::Duration;
+
+use crate::{
+    backpressure::{OperationTimeout, Permit},
+    client::Client,
+    error::Result,
+    session::Session,
+};
+
+/// The client, bucket and session of an operation, and its timeout.
+#[derive(Clone, Debug)]
+pub(crate) struct CommonOpFields {
+    pub(crate) client: Client,
+    pub(crate) bucket: String,
+    pub(crate) session: Option<Session>,
+    pub(crate) timeout: Option<Duration>,
+}
+
+impl CommonOpFields {
+    pub(crate) const fn new(client: Client, bucket: String, session: Option<Session>) -> Self {
+        Self {
+            client,
+            bucket,
+            session,
+            timeout: None,
+        }
+    }
+
+    /// Acquires one admission permit for all requests of an operation, and deducts the queueing time from an
+    /// explicit timeout. `bytes` is the size of the operation's value.
+    pub(crate) async fn acquire_permit(&mut self, bytes: usize) -> Result<Option<Permit>> {
+        if self.client.skips_queue {
+            return Ok(None);
+        }
+        let limit = self.client.effective_timeout(self.timeout);
+        let permit = self.client.pool.operation_queue.admit(bytes, limit).await?;
+        self.client.skips_queue = true;
+        if let OperationTimeout::Explicit(_) = limit {
+            self.timeout = Some(permit.time_left);
+        }
+        Ok(Some(permit))
+    }
+}
+
+/// Converts a time to milliseconds. It rounds up, because nodes read 0 as "never expires".
+pub(crate) fn millis_ceil(lifetime: Duration) -> u64 {
+    let millis = lifetime.as_nanos().div_ceil(1_000_000);
+    u64::try_from(millis).unwrap_or(u64::MAX)
+}

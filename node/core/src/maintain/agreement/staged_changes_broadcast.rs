@@ -1,0 +1,103 @@
+//! Decides when an operator's request to stage ring changes is complete: once every live member and a
+//! majority of all members have the changes on disk. If a majority is down, the live members suffice;
+//! otherwise an operator could not stage the removal of the dead members.
+//!
+//! The operator's next request then sees the staged changes through any live member.
+
+use bytes::Bytes;
+use quorate_gossip::Instant;
+use quorate_wire::{ErrorBody, ErrorCode, Response, RingStatus};
+
+use crate::{
+    message::rpc::StoreStagedRingChanges,
+    replica::OpHandle,
+    runtime::{
+        context::{Cx, Origin},
+        operation_table::{Flow, Input, Operation},
+        resend_timer::ResendTimer,
+        scatter_gather::Gather,
+    },
+};
+
+/// Sends the staged ring changes to all members.
+#[derive(Debug)]
+pub(crate) struct StageBroadcastOp {
+    origin: Origin,
+    response: RingStatus,
+    store_calls: Gather<StoreStagedRingChanges>,
+    deadline: Instant,
+}
+
+impl StageBroadcastOp {
+    pub(crate) fn start(
+        cx: &mut Cx<'_>,
+        handle: OpHandle,
+        origin: Origin,
+        staged: Bytes,
+        response: RingStatus,
+        deadline: Instant,
+    ) -> Self {
+        let members = cx.cluster.ring.members().iter().map(|member| member.id);
+        let mut store_calls = Gather::new(handle);
+        store_calls.call_all(cx, members, &StoreStagedRingChanges(staged));
+        store_calls.set_timer(
+            cx,
+            ResendTimer::fixed_interval(cx.limits.replica_timeout_max / 2),
+        );
+        Self {
+            origin,
+            response,
+            store_calls,
+            deadline,
+        }
+    }
+
+    fn is_complete(&self, cx: &Cx<'_>) -> bool {
+        let is_majority = |count| 2 * count > self.store_calls.called_nodes().count();
+        let up = self
+            .store_calls
+            .called_nodes()
+            .filter(|node| cx.cluster.is_up(*node));
+        let is_enough =
+            is_majority(self.store_calls.responses().count()) || !is_majority(up.count());
+        is_enough
+            && !self
+                .store_calls
+                .pending()
+                .any(|node| cx.cluster.is_up(node))
+    }
+
+    fn fail_with_timeout(&self, cx: &mut Cx<'_>) -> Flow {
+        let message = format!(
+            "the staged changes were not confirmed by {}, but may still propagate. Run the same \
+             command again",
+            cx.cluster.names_with_conditions(self.store_calls.pending()),
+        );
+        cx.fail_with(
+            self.origin,
+            ErrorBody::new(ErrorCode::UnknownOutcome, message),
+        )
+    }
+}
+
+impl Operation for StageBroadcastOp {
+    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
+        match input {
+            Input::Reply(reply) => self.store_calls.record_reply(cx, reply),
+            Input::Timeout if self.deadline <= cx.now.mono => return self.fail_with_timeout(cx),
+            Input::Timeout => self.store_calls.resend_if_due(cx),
+            Input::Notice(_) | Input::Cancel | Input::ConfigChanged | Input::GcEpochRaised => {}
+        }
+        if !self.is_complete(cx) {
+            return self.wait_for_next_timeout();
+        }
+        cx.finish_with(
+            self.origin,
+            Response::RingChange(Box::new(self.response.clone())),
+        )
+    }
+
+    fn wait_for_next_timeout(&self) -> Flow {
+        self.store_calls.wait_for_next_timeout(self.deadline)
+    }
+}

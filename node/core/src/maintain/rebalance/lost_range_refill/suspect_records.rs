@@ -1,0 +1,173 @@
+//! Resolves the suspect and unreadable records in gaps, after all other replicas have sent their records.
+//!
+//! In a lost range, their recovery is abandoned: a suspect record counts for quorums again, and an unreadable
+//! one is deleted unless its gap stays open. In a covered range, strong keys are recovered before the gap
+//! closes. If another replica lost them meanwhile, neither could recover, and only the gaps would show that.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_gossip::Instant;
+
+use crate::{
+    effect::{internal_message::OperationNotice, outbox::ScanPurpose},
+    message::range_read::PAGE_BYTES,
+    model::key::successor,
+    replica::{Caller, Job, JobResult, LocalRecord, OpHandle},
+    runtime::{
+        context::Cx,
+        derived_tables::BACKOFF,
+        operation_table::{Flow, Input, Operation},
+    },
+    storage::{
+        Command, RecordKey, ScanBounds, Table,
+        lost_range::{Gap, is_in_lost_range},
+        scan::StoreRange,
+    },
+};
+
+/// The interval and the maximum number of rescans of a page while its keys are being recovered. Any remaining
+/// key is recovered at its next access.
+pub(super) const RECOVERY_POLL: Duration = Duration::from_millis(100);
+pub(super) const RECOVERY_POLLS_MAX: u32 = 100;
+
+#[derive(Debug)]
+pub(super) struct GapSweepOp {
+    handle: OpHandle,
+    /// The ranges that are left. The last one is being scanned.
+    ranges: Vec<Gap>,
+    /// The number of leading `ranges` in which recovery is abandoned.
+    abandoned_ranges: usize,
+    open_gaps: Vec<Gap>,
+    /// The store key at which the current page begins; `None` at the start of a range.
+    cursor: Option<Bytes>,
+    /// The store key at which the next page begins; `None` at the end of a range.
+    next_cursor: Option<Bytes>,
+    /// The number of scans and jobs in progress.
+    pending: usize,
+    has_failed: bool,
+    is_recovering: bool,
+    polls: u32,
+    wake_at: Instant,
+}
+
+impl GapSweepOp {
+    pub(super) fn new(
+        handle: OpHandle,
+        to_abandon: Vec<Gap>,
+        to_recover: Vec<Gap>,
+        open_gaps: Vec<Gap>,
+        now: Instant,
+    ) -> Self {
+        Self {
+            handle,
+            abandoned_ranges: to_abandon.len(),
+            ranges: [to_abandon, to_recover].concat(),
+            open_gaps,
+            cursor: None,
+            next_cursor: None,
+            pending: 0,
+            has_failed: false,
+            is_recovering: false,
+            polls: 0,
+            wake_at: now,
+        }
+    }
+
+    fn scan(&mut self, cx: &mut Cx<'_>) -> Flow {
+        let Some(range) = self.ranges.last() else {
+            return Flow::Finished;
+        };
+        let first = RecordKey::token_lower_bound(range.first).store_key();
+        let keys =
+            StoreRange::up_to_token_inclusive(self.cursor.clone().unwrap_or(first), range.last);
+        let scan = Command::Scan {
+            io_id: cx.out.new_io_id(),
+            table: Table::Objects,
+            bounds: ScanBounds {
+                only_bucket: range.bucket,
+                ..ScanBounds::new(
+                    keys.start,
+                    keys.end,
+                    cx.limits.keys_per_job_group(),
+                    PAGE_BYTES,
+                )
+            },
+        };
+        cx.out
+            .queue_store_scan(ScanPurpose::ExistingRecords(self.handle), scan);
+        self.pending = 1;
+        self.has_failed = false;
+        self.is_recovering = false;
+        self.wait_for_next_timeout()
+    }
+
+    fn submit_jobs(&mut self, cx: &mut Cx<'_>, records: &[(Bytes, Bytes)]) {
+        for (store_key, value) in records {
+            let Some(key) = RecordKey::parse(store_key) else {
+                continue;
+            };
+            let deletes_unreadable = !is_in_lost_range(&self.open_gaps, key.bucket, key.token);
+            let local_state = LocalRecord::decode(&key, value);
+            let job = if !local_state.may_lack_writes() {
+                continue;
+            } else if self.ranges.len() > self.abandoned_ranges {
+                // The read starts the recovery.
+                self.is_recovering = true;
+                Job::Read
+            } else if deletes_unreadable || matches!(local_state, LocalRecord::Present(_)) {
+                Job::EndRecovery { deletes_unreadable }
+            } else {
+                continue;
+            };
+            cx.submit_job_for(Caller::BulkItem(self.handle, 0), &key, job);
+            self.pending += 1;
+        }
+    }
+}
+
+impl Operation for GapSweepOp {
+    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
+        self.wake_at = cx.now.mono + BACKOFF;
+        match input {
+            Input::Notice(OperationNotice::ScanPage { records, more, .. }) => {
+                self.has_failed = records.is_err();
+                let records = records.unwrap_or_default();
+                self.next_cursor = records
+                    .last()
+                    .filter(|_| more)
+                    .map(|(key, _)| successor(key));
+                cx.batch_replica_jobs(|cx| self.submit_jobs(cx, &records));
+            }
+            Input::Notice(OperationNotice::BulkItemDone(_, done)) => {
+                self.has_failed |= matches!(done, JobResult::Rejected(_));
+            }
+            Input::Timeout if self.pending == 0 => return self.scan(cx),
+            Input::Timeout
+            | Input::Notice(_)
+            | Input::Reply(_)
+            | Input::Cancel
+            | Input::ConfigChanged
+            | Input::GcEpochRaised => return self.wait_for_next_timeout(),
+        }
+        self.pending -= 1;
+        if self.pending > 0 || self.has_failed {
+            return self.wait_for_next_timeout();
+        }
+        if self.is_recovering && self.polls < RECOVERY_POLLS_MAX {
+            self.polls += 1;
+            self.wake_at = cx.now.mono + RECOVERY_POLL;
+            return self.wait_for_next_timeout();
+        }
+        self.polls = 0;
+        self.cursor = self.next_cursor.take();
+        if self.cursor.is_none() {
+            self.ranges.pop();
+        }
+        self.scan(cx)
+    }
+
+    fn wait_for_next_timeout(&self) -> Flow {
+        Flow::WaitUntil(self.wake_at)
+    }
+}

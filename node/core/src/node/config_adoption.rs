@@ -1,0 +1,103 @@
+//! Notifies the components of a new cluster configuration or GC epoch.
+//!
+//! Nearly every component reacts to a new configuration, and safety depends on the order of the calls.
+
+use std::sync::Arc;
+
+use quorate_ring::ClusterConfig;
+
+use crate::{
+    effect::observability_event::Event,
+    maintain::agreement::{bucket_changes::resolve_pending_changes, ring_status::ring_status},
+    node::components::Components,
+    runtime::context::SharedState,
+    serve::peer_requests::resend_after_stale_epoch,
+};
+
+impl Components {
+    /// Applies a cluster configuration, after it has been stored.
+    pub(super) fn adopt_config(&mut self, shared: &mut SharedState, config: &Arc<ClusterConfig>) {
+        // Several configuration writes may be in flight. Never go back to an older configuration.
+        if config.epoch <= shared.cluster.config.epoch {
+            return;
+        }
+        // Switch the ring and the buckets first, because every later step reads them. Then update the hybrid
+        // clock: its peers may have changed, and a new last-write-wins bucket may need timestamps.
+        let before = shared.cluster.adopt_config(config);
+        shared
+            .replica
+            .set_tree_depth(shared.cluster.merkle_tree_depth());
+        self.derived_tables().configure(&shared.cx());
+        shared.cx().update_clock_members();
+        shared.cx().renew_timestamp_lease();
+        shared.out.event(Event::RingChanged {
+            epoch: config.epoch,
+            phase: config.phase,
+            hash: config.hash(),
+        });
+        // Mark the peers' writes in progress as begun under the old ring, before any new write is
+        // submitted.
+        self.fencing.on_config_adopted(&shared.cx());
+        self.staging.on_config_adopted(&before, config);
+        // If the configuration declares a member's data lost, the GC epochs rise. Raise them first, so that
+        // operations resend records under the new ones.
+        let raised = self
+            .directory
+            .apply_declared_loss(&mut shared.cx(), &before, config);
+        self.on_gc_epoch_raised(shared, raised);
+        let operations = &mut self.operations;
+        // The configuration may list another data directory for this node. Decide whether the node
+        // must be rebuilt before any operation counts its copies towards a quorum.
+        self.directory.on_config_adopted(&mut shared.cx());
+        self.rebalance.plan_moves(&shared.cx(), operations, &before);
+        self.rebalance.plan_cleanup(&mut shared.cx(), &before);
+        self.reports.on_config_adopted(
+            &shared.cx(),
+            &before,
+            self.rebalance.holds_only_owned_records(),
+        );
+        self.polling.poll_soon();
+        // Register the members that have left the ring as known nodes, before any message is sent to them.
+        shared
+            .cluster
+            .keep_departed_as_pending(&mut shared.out, &before);
+        shared
+            .cluster
+            .record_staged_joins(&mut shared.out, self.staging.staged());
+        // End this node's own proposal first: the next bucket change is proposed only while no
+        // other proposal is open.
+        let own = self.own_progress(&shared.cx());
+        self.agreement.on_config_adopted(&mut shared.cx(), |cx| {
+            ring_status(cx, self.staging.staged(), &self.reports, &own)
+        });
+        resolve_pending_changes(&mut shared.cx(), &mut self.operations, config);
+        self.propose_waiting_change(&mut shared.cx());
+        // Replan before resending the requests rejected for a stale epoch, so they go to the new owners.
+        self.gc.on_ring_changed(&mut shared.cx());
+        self.operations.on_config_changed(&mut shared.cx());
+        for (from, id) in self.fencing.take_rejected_messages() {
+            resend_after_stale_epoch(&mut shared.cx(), &mut self.operations, from, id);
+        }
+        // A node that rejoins the ring quarantines its old records. Start that before handling the postponed
+        // messages, or the node would acknowledge their records and then quarantine them too.
+        self.directory.quarantine_on_rejoin(&mut shared.cx());
+        for (from, message) in self.fencing.take_postponed_messages() {
+            self.receive(shared, from, message);
+        }
+        // Transfers and the next step of a ring change start last, from the state set up above.
+        self.start_due_work(&mut shared.cx());
+    }
+
+    /// Handles a raised GC epoch in these slots of the token space. Replicas would reject records read before
+    /// the raise, so this cancels their read repairs and makes operations read them again.
+    pub(super) fn on_gc_epoch_raised(
+        &mut self,
+        shared: &mut SharedState,
+        slots: impl IntoIterator<Item = u8>,
+    ) {
+        for slot in slots {
+            shared.repairs.cancel_in_gc_slot(slot);
+            self.operations.on_gc_epoch_raised(&mut shared.cx(), slot);
+        }
+    }
+}

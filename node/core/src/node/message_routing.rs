@@ -1,0 +1,318 @@
+//! Routes each message from a peer to the component that handles it.
+//!
+//! A new kind of message needs one arm in `route`. A reply goes to the operation that its id names.
+
+use quorate_ring::NodeId;
+use quorate_wire::CompactionStatus;
+
+use crate::{
+    effect::{outbox::AfterPersistAction, request_tracking::timeline::CallKind},
+    maintain::{
+        data_directory::{gc_epochs::store_gc_epoch, stale_data_quarantine::message_reads_store},
+        handoff,
+    },
+    message::{
+        Message, RpcId, TrafficClass, WriteAck,
+        anti_entropy::TreeMessage,
+        gc::GcMessage,
+        maintenance::{
+            AskCompaction, AskScrub, AskSlowLog, DiscardQuarantined, Drain, MaintenanceMessage,
+        },
+        ring_change::RingMessage,
+    },
+    node::{components::Components, state_view::StateView},
+    replica::OpHandle,
+    runtime::context::{Cx, SharedState},
+    serve::{
+        admin::maintenance::transfer_share,
+        dispatch::begin_forwarded_write,
+        peer_requests,
+        range_read::{
+            page_server::PageCaller, query::delete_stale_index_entries,
+            scan_rules::DerivedTableSources,
+        },
+        strong,
+        write_batch::absence_check,
+    },
+};
+
+impl Components {
+    /// Routes a peer's message to its component. Drops the message if it would read records that are being
+    /// quarantined. Rejects or postpones it if it was sent under another cluster configuration.
+    pub(super) fn receive(&mut self, shared: &mut SharedState, from: NodeId, message: Message) {
+        // The sender of a relayed or postponed message may have lost its admission in the meantime.
+        if shared.cluster.is_unadmitted(from) && from != shared.cluster.me {
+            return;
+        }
+        if let Message::Relay(mut relay) = message {
+            for node in std::mem::take(&mut relay.forward_to) {
+                shared
+                    .out
+                    .send(node, TrafficClass::Data, Message::Relay(relay.clone()));
+            }
+            return self.receive(shared, relay.coordinator, relay.into_replicate());
+        }
+        let reads = !shared.replica.is_quarantining_records() || !message_reads_store(&message);
+        if reads
+            && self
+                .fencing
+                .admit_by_epoch(&mut shared.cx(), from, &message)
+        {
+            self.route(shared, from, message);
+        }
+    }
+
+    fn route(&mut self, shared: &mut SharedState, from: NodeId, message: Message) {
+        let cx = &mut shared.cx();
+        let operations = &mut self.operations;
+        match message {
+            Message::Ring { id, message } => {
+                if let RingMessage::ProgressReport(progress) = &message {
+                    shared.cluster.set_draining(from, progress.draining);
+                    shared
+                        .cluster
+                        .set_ring_change_blocker(from, progress.blocking_condition);
+                }
+                self.route_ring_message(&mut shared.cx(), from, id, message);
+            }
+            Message::Forward(request) => {
+                begin_forwarded_write(cx, operations, &mut self.forward_dedup, from, request);
+            }
+            Message::Forwarded { id, .. }
+            | Message::RangePage { id, .. }
+            | Message::Watching { id }
+            | Message::FoundAbsent { id, .. }
+            | Message::Notify { id }
+            | Message::StrongVoted { id, .. }
+            | Message::Receipt { id, .. }
+            | Message::StatusReport { id, .. } => operations.deliver_reply(cx, from, id, message),
+            Message::Replicate {
+                id,
+                key,
+                record,
+                gc_epoch,
+                ..
+            } => peer_requests::merge_from_peer(cx, from, id, &key, record, gc_epoch),
+            Message::Replicated { id, verdict } => self.route_write_ack(shared, from, id, verdict),
+            Message::BaseMissing { id, key } => {
+                peer_requests::on_missing_delta_base(cx, from, id, &key)
+            }
+            Message::Fetch { id, request, .. } => peer_requests::on_fetch(cx, from, id, &request),
+            Message::FindAbsent { id, request, .. } => {
+                absence_check::serve_peer_request(cx, operations, from, id, request);
+            }
+            Message::Fetched { id, .. } => {
+                cx.latencies.record_probe_reply(from, id, cx.now.mono);
+                operations.deliver_reply(cx, from, id, message);
+            }
+            Message::ReadRange { id, epoch, request } => {
+                let sources = DerivedTableSources {
+                    indexes: &self.indexes,
+                    logs: &self.feed_logs,
+                };
+                let caller = PageCaller { from, id, epoch };
+                self.range_server
+                    .serve(cx, sources, &mut self.watchers, caller, *request);
+            }
+            Message::StaleIndexEntries { entries } => delete_stale_index_entries(cx, entries),
+            Message::Watch { id, request } => self.watchers.on_watch_request(cx, from, id, request),
+            Message::Status { id } => self.report_status(shared, from, id),
+            // Handled earlier: Redis messages and load reports by the server, and relays by `receive`.
+            Message::Relay(_) | Message::Redis { .. } | Message::Load(_) => {}
+            Message::Tree { id, body } => self.route_merkle_message(cx, from, id, body),
+            Message::Handoff { id, request, .. } => {
+                handoff::receive::begin(cx, operations, from, id, request);
+            }
+            Message::Hint { id, body } => self.hints.on_message(cx, operations, from, id, body),
+            Message::Maintenance { id, body } => self.route_maintenance(shared, from, id, body),
+            Message::Gc {
+                body: GcMessage::StaleGcEpoch { slot, gc_epoch },
+                ..
+            } => self.directory.adopt_peer_gc_epoch(cx, slot, gc_epoch),
+            Message::Gc { id, body } => {
+                let clean = self.rebalance.holds_only_owned_records();
+                if let Some(raise) = self.gc.on_message(cx, clean, from, id, body) {
+                    store_gc_epoch(cx, raise);
+                }
+            }
+            Message::Strong { id, request, .. } => {
+                strong::acceptor::on_paxos_request(cx, from, id, request);
+            }
+            Message::Members { members } => {
+                shared.cluster.merge_members(&mut shared.out, &members);
+            }
+            Message::Announce {
+                announcement,
+                abandoned_uuid,
+                peer_incarnations,
+            } => {
+                self.directory.handle_announcement(
+                    cx,
+                    from,
+                    &announcement,
+                    abandoned_uuid,
+                    &peer_incarnations,
+                );
+            }
+            Message::Announced(response) => self.directory.on_announce_response(cx, from, response),
+            Message::Heartbeat { id, .. } => cx.send_wall_clock(from, id),
+            Message::HeartbeatResponse { id, wall_ms, .. } => {
+                cx.record_peer_clock(from, id, wall_ms);
+            }
+            Message::Gossip(message) => shared.cluster.handle_gossip(from, message),
+        }
+    }
+
+    /// Routes a replica's write acknowledgement to the read repair or the operation that awaits it.
+    fn route_write_ack(
+        &mut self,
+        shared: &mut SharedState,
+        from: NodeId,
+        id: RpcId,
+        verdict: WriteAck,
+    ) {
+        let cx = &mut shared.cx();
+        if cx.repairs.on_repair_ack(cx.out, from, id, &verdict) {
+            cx.out.activity.on_call_response(
+                cx.now.mono,
+                OpHandle::from_rpc_id(id),
+                from,
+                CallKind::Write,
+            );
+        } else {
+            self.operations
+                .deliver_reply(cx, from, id, Message::Replicated { id, verdict });
+        }
+    }
+
+    fn route_merkle_message(
+        &mut self,
+        cx: &mut Cx<'_>,
+        from: NodeId,
+        id: RpcId,
+        body: TreeMessage,
+    ) {
+        if matches!(body, TreeMessage::Roots(_)) {
+            self.operations
+                .deliver_reply(cx, from, id, Message::Tree { id, body });
+        } else if cx.counts_toward_quorums() || matches!(body, TreeMessage::AskRoots(_)) {
+            // A data directory that is not accepted may hold deleted values, and must not spread them.
+            self.anti_entropy.on_message(cx, from, id, body);
+        }
+    }
+
+    fn report_status(&self, shared: &mut SharedState, to: NodeId, id: RpcId) {
+        let status = Box::new(
+            StateView {
+                shared,
+                components: self,
+            }
+            .status(),
+        );
+        let report = Message::StatusReport { id, status };
+        shared.out.send(to, TrafficClass::Control, report);
+    }
+
+    /// Responds to a maintenance request about this node, or routes a maintenance response to its operation.
+    fn route_maintenance(
+        &mut self,
+        shared: &mut SharedState,
+        from: NodeId,
+        id: RpcId,
+        body: MaintenanceMessage,
+    ) {
+        let cx = &mut shared.cx();
+        let response = match body {
+            MaintenanceMessage::Scrub(AskScrub { begin }) => {
+                MaintenanceMessage::Scrubbing(self.anti_entropy.on_scrub_request(cx, begin))
+            }
+            MaintenanceMessage::Compact(AskCompaction { begin }) => {
+                MaintenanceMessage::Compacting(Box::new(self.start_or_poll_compaction(cx, begin)))
+            }
+            MaintenanceMessage::Drain(Drain { on }) => {
+                self.set_drained(shared, on);
+                MaintenanceMessage::Drained { on }
+            }
+            MaintenanceMessage::Discard(DiscardQuarantined { keys }) => {
+                return self.directory.drop_quarantined(cx, from, id, keys);
+            }
+            MaintenanceMessage::SetShare(theirs) => {
+                let latest = theirs.max(cx.governor.transfer_share);
+                let body = MaintenanceMessage::CurrentShare(latest);
+                let response = Box::new(Message::Maintenance { id, body });
+                return transfer_share::apply_and_persist_share(
+                    cx,
+                    latest,
+                    AfterPersistAction::Send(from, response),
+                );
+            }
+            MaintenanceMessage::ListCredentials => {
+                MaintenanceMessage::Credentials(cx.cluster.host_status.credentials.clone())
+            }
+            MaintenanceMessage::AskTop => {
+                MaintenanceMessage::Top(Box::new(cx.out.activity.top.report(cx.now.mono)))
+            }
+            MaintenanceMessage::AskSlow(AskSlowLog { limit }) => {
+                let name = |node| cx.cluster.node_name(node);
+                let slow = &cx.out.activity.slow;
+                MaintenanceMessage::Slow(slow.report(cx.now.mono, limit, cx.cluster.me, name))
+            }
+            MaintenanceMessage::AcceptLoss(call) => {
+                let refill = &mut self.rebalance.refill;
+                let report = refill.accept_loss(cx.cluster, &mut self.operations, &call.ranges);
+                MaintenanceMessage::Losses(report)
+            }
+            MaintenanceMessage::Scrubbing(_)
+            | MaintenanceMessage::Losses(_)
+            | MaintenanceMessage::Top(_)
+            | MaintenanceMessage::Slow(_)
+            | MaintenanceMessage::Credentials(_)
+            | MaintenanceMessage::CurrentShare(_)
+            | MaintenanceMessage::Compacting(_)
+            | MaintenanceMessage::Discarded { .. }
+            | MaintenanceMessage::Drained { .. } => {
+                return self.operations.deliver_reply(
+                    cx,
+                    from,
+                    id,
+                    Message::Maintenance { id, body },
+                );
+            }
+        };
+        let message = Message::Maintenance { id, body: response };
+        shared.out.send(from, TrafficClass::Control, message);
+    }
+
+    /// Returns the progress of the compaction; `begin` requests one. A scrub runs first, because it
+    /// removes expired values and dropped buckets.
+    fn start_or_poll_compaction(&mut self, cx: &Cx<'_>, begin: bool) -> CompactionStatus {
+        let scrub = self.anti_entropy.on_scrub_request(cx, begin);
+        if begin {
+            self.compaction_requested = scrub.requested;
+        }
+        let host_status = &cx.cluster.host_status;
+        let scrubbing = scrub.fulfilled < self.compaction_requested;
+        CompactionStatus {
+            wished: self.compaction_requested,
+            fulfilled: host_status.compaction.completed_request,
+            scrubbing,
+            percent: if scrubbing {
+                u8::try_from(scrub.progress_ppm / 10_000).unwrap_or(100)
+            } else {
+                host_status.compaction.percent
+            },
+            disk_bytes: host_status.disk_bytes,
+            failure: host_status.compaction.failure.clone(),
+            ..CompactionStatus::default()
+        }
+    }
+
+    /// Begins or ends draining, and tells the members. True if this changed anything.
+    pub(super) fn set_drained(&mut self, shared: &mut SharedState, on: bool) -> bool {
+        let changed = shared.cluster.set_drained(on);
+        if changed {
+            self.broadcast_progress(&mut shared.cx());
+        }
+        changed
+    }
+}

@@ -1,0 +1,128 @@
+//! Admits and authorizes a client's request, and routes it to the component that serves it.
+//!
+//! Gets, puts and all other data requests are passed to `serve::dispatch`.
+
+use quorate_wire::{ErrorBody, MaintenanceRequest, Request, Response, RingRequest, StagedChange};
+
+use crate::{
+    cluster::authorization::AccessRight,
+    effect::{
+        node_io::{Output, RequestId},
+        observability_event::Event,
+    },
+    maintain::agreement::{
+        access_rules, bucket_changes, config_change::ConfigChangeOp, finalize_upgrade,
+        ring_status::ring_status,
+    },
+    message::Principal,
+    node::components::Components,
+    runtime::context::{Origin, SharedState},
+    serve::dispatch::{admit, classify_urgency, dispatch_request, overload_error},
+};
+
+impl Components {
+    /// Starts a request, or replies with an error if it is rejected.
+    pub(super) fn handle_request(
+        &mut self,
+        shared: &mut SharedState,
+        id: RequestId,
+        principal: &Principal,
+        request: Request,
+    ) {
+        match admit(&shared.cx(), &request, self.store_failed) {
+            Ok(bytes) => {
+                let urgency = classify_urgency(&shared.cx(), &request);
+                let origin = shared.load.begin_request(id, bytes, urgency);
+                if let Err(error) = self.route_request(shared, origin, principal, request) {
+                    shared.cx().reply(origin, Response::Error(error));
+                }
+            }
+            Err(limit) => {
+                shared.out.event(Event::Rejected { limit });
+                let response = Response::Error(overload_error(limit, &request));
+                shared.out.push(Output::Reply { id, response });
+            }
+        }
+    }
+
+    /// Authorizes a client's request, and routes it to the component that serves it.
+    fn route_request(
+        &mut self,
+        shared: &mut SharedState,
+        origin: Origin,
+        principal: &Principal,
+        request: Request,
+    ) -> Result<(), ErrorBody> {
+        shared
+            .cluster
+            .access
+            .authorize(principal, AccessRight::required_for(&request))?;
+        shared.cluster.check_admitted()?;
+        if let Request::RingChange(change) = &request
+            && let RingRequest::Stage(StagedChange::Remove { node }) = &change.action
+            && shared.cluster.is_pending_member(node)
+        {
+            return self.forget_member(shared, origin, node);
+        }
+        let cx = &mut shared.cx();
+        let change = match request {
+            Request::RingChange(request) => {
+                let reports = &mut self.reports;
+                if !self
+                    .polling
+                    .defer_until_reports_arrive(cx, reports, origin, principal, &request)
+                {
+                    self.run_ring_command(cx, origin, principal, &request)?;
+                }
+                None
+            }
+            Request::Bucket(request) => bucket_changes::on_request(cx, origin, request)?,
+            Request::Access(request) => access_rules::on_request(cx, origin, principal, request)?,
+            Request::Maintenance(request) if request.action == MaintenanceRequest::Finalize => {
+                finalize_upgrade::begin(cx, origin, request.timeout_ms);
+                None
+            }
+            Request::Get(_)
+            | Request::Put(_)
+            | Request::Delete(_)
+            | Request::Restore(_)
+            | Request::WriteBatch(_)
+            | Request::Keys(_)
+            | Request::Query(_)
+            | Request::Wait(_)
+            | Request::Feed(_)
+            | Request::Explain(_)
+            | Request::Ring
+            | Request::Status
+            | Request::Maintenance(_) => {
+                return dispatch_request(cx, &mut self.operations, origin, principal, request);
+            }
+        };
+        if let Some((definition, deadline)) = change {
+            let handle = cx.out.new_op_handle();
+            let op = ConfigChangeOp::new(handle, origin, definition, deadline);
+            self.operations.register(handle, op);
+            self.propose_waiting_change(cx);
+        }
+        Ok(())
+    }
+
+    /// Forgets a node outside the ring that will not return.
+    fn forget_member(
+        &mut self,
+        shared: &mut SharedState,
+        origin: Origin,
+        name: &str,
+    ) -> Result<(), ErrorBody> {
+        let SharedState { cluster, out, .. } = shared;
+        cluster.forget_node(out, name)?;
+        let own = self.own_progress(&shared.cx());
+        let mut status = ring_status(&shared.cx(), self.staging.staged(), &self.reports, &own);
+        status.forgotten = true;
+        status.note =
+            format!("{name} was not in the ring and has been removed from the member list");
+        let response = Response::RingChange(Box::new(status));
+        shared.cx().reply(origin, response);
+        Ok(())
+    }
+}

@@ -1,0 +1,707 @@
+//! Read-only access to a node's state, for the server and the simulator's oracles. The server uses it, for
+//! example, to determine when it may serve requests and when it may stop.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use quorate_gossip::MemberState;
+use quorate_ring::{
+    ClusterConfig, ClusterVersion, Member, NodeId, Partition, Phase, Placement, Voter,
+};
+use quorate_wire::{
+    BucketInfo, GcBlocker, JobKind, NodeCondition, NodeJob, NodeStatus, RingReply, UnderReplicated,
+};
+
+use crate::{
+    cluster::{
+        authorization::AccessTable, hedged_read_budget::HedgeBudget,
+        pending_members::RebuildSourceReport,
+    },
+    effect::node_io::{ClockReading, Gauges},
+    maintain::transfer::{plan::TransferReason, stall_reports},
+    message::{
+        BucketId, anti_entropy::PeerSyncReport, hint::HintTotals, ring_change::RingChangeProgress,
+    },
+    node::components::Components,
+    runtime::context::SharedState,
+    serve::{admin::status, range_read::scan_rules::ConcurrencyPool},
+    storage::data_dir_identity::process_state::Lifecycle,
+};
+
+/// A read-only view of a node's state.
+#[derive(Clone, Copy, Debug)]
+pub struct StateView<'a> {
+    pub(super) shared: &'a SharedState,
+    pub(super) components: &'a Components,
+}
+
+impl<'a> StateView<'a> {
+    /// This node's current cluster configuration.
+    #[must_use]
+    pub const fn config(self) -> &'a Arc<ClusterConfig> {
+        &self.shared.cluster.config
+    }
+
+    /// The current grants and revocations.
+    #[must_use]
+    pub const fn access_rules(self) -> &'a Arc<AccessTable> {
+        &self.shared.cluster.access
+    }
+
+    /// True once this node knows the buckets, and either quorum reads can succeed or it has stopped
+    /// waiting for members that are down. False while it is draining.
+    #[must_use]
+    pub fn is_ready(self) -> bool {
+        self.shared.cluster.ready && !self.is_draining() && !self.components.store_failed
+    }
+
+    /// This node's health conditions, starting with those that the server has observed.
+    #[must_use]
+    pub fn health_conditions(self) -> Vec<NodeCondition> {
+        let cluster = &self.shared.cluster;
+        let mut all = cluster.conditions();
+        all.extend(self.components.rebalance.refill.health_condition(cluster));
+        all
+    }
+
+    /// The free disk space in bytes, if it is too low to accept new values.
+    #[must_use]
+    pub fn free_bytes_if_low(self) -> Option<u64> {
+        self.shared.cluster.host_status.free_bytes_if_low()
+    }
+
+    /// True while the process shuts down, or an operator drains the node.
+    #[must_use]
+    pub fn is_draining(self) -> bool {
+        self.shared.cluster.is_draining()
+    }
+
+    /// True once the grace period of a drain or a shutdown is over, so that data requests are rejected.
+    #[must_use]
+    pub fn is_drained(self, now: ClockReading) -> bool {
+        let cluster = &self.shared.cluster;
+        let since = cluster.stopping_since.or(cluster.drained_since);
+        since.is_some_and(|since| since + cluster.limits.drain_grace <= now.mono)
+    }
+
+    /// The name and Redis address of each other reachable member of this site that serves Redis clients.
+    #[must_use]
+    pub fn redis_peers(self) -> Vec<(String, String)> {
+        let cluster = &self.shared.cluster;
+        let with_address = |member: &Member| {
+            let address = cluster.heartbeats.redis_address_of(member.id)?;
+            Some((member.name.clone(), address.to_owned()))
+        };
+        cluster
+            .ring
+            .members_in_site(cluster.site())
+            .filter_map(with_address)
+            .collect()
+    }
+
+    /// The members of the ring, each with the HTTP address that it has last sent to this node.
+    #[must_use]
+    pub fn http_addresses(self) -> Vec<(Member, Option<String>)> {
+        let cluster = &self.shared.cluster;
+        let with_address = |member: &Member| {
+            let address = cluster.heartbeats.http_address_of(member.id);
+            (member.clone(), address.map(str::to_owned))
+        };
+        cluster.ring.members().iter().map(with_address).collect()
+    }
+
+    /// True while the copies of this node may lack writes that it has acknowledged.
+    #[must_use]
+    pub fn is_rebuilding(self) -> bool {
+        matches!(
+            self.shared.replica.lifecycle(),
+            Lifecycle::Rebuilding | Lifecycle::Quarantining
+        )
+    }
+
+    /// Returns the number of transfers that remain until this node is rebuilt.
+    #[must_use]
+    pub fn rebuild_transfers_left(self) -> usize {
+        let progress = self
+            .components
+            .rebalance
+            .transfers
+            .progress(TransferReason::Rebuild);
+        progress.total - progress.done
+    }
+
+    /// This node, with the id of its data directory.
+    #[must_use]
+    pub const fn own_data_directory_id(self) -> Voter {
+        Voter {
+            node: self.shared.cluster.me,
+            uuid: self.components.directory.uuid(),
+        }
+    }
+
+    /// True if the members have accepted this node's data directory as up to date, and the cluster
+    /// configuration lists no other directory for the node.
+    #[must_use]
+    pub fn is_data_directory_trusted(self) -> bool {
+        let directory = self
+            .shared
+            .cluster
+            .config
+            .member_data_dir_id(self.shared.cluster.me);
+        let uuid = self.shared.replica.identity().uuid;
+        self.components.directory.is_accepted()
+            && directory.is_none_or(|directory| directory == uuid)
+    }
+
+    pub(super) fn replica_report(self) -> RebuildSourceReport {
+        RebuildSourceReport {
+            is_serving: self.shared.replica.lifecycle() == Lifecycle::Serving
+                && self.is_data_directory_trusted(),
+            gaps: self.shared.cluster.gaps.clone(),
+        }
+    }
+
+    /// True while only a site-local majority has accepted this node's registration. Its responses do count.
+    #[must_use]
+    pub fn is_accepted_by_site_only(self) -> bool {
+        self.shared.replica.lifecycle() == Lifecycle::ServingSite
+    }
+
+    /// The number of outstanding client requests, including those that other nodes forwarded.
+    #[must_use]
+    pub fn requests_in_flight(self) -> usize {
+        self.shared.load.requests + self.components.operations.forwarded_count()
+    }
+
+    /// True if no ring change, cleanup or quarantine is in progress on this node.
+    #[must_use]
+    pub fn is_data_movement_done(self) -> bool {
+        let moving = self.shared.cluster.config.phase != Phase::Stable
+            || !self.components.rebalance.holds_only_owned_records();
+        !moving && !self.shared.replica.is_quarantining_records()
+    }
+
+    /// The state of a member according to gossip.
+    #[must_use]
+    pub fn member_state(self, node: NodeId) -> Option<MemberState> {
+        self.shared.cluster.gossip.member_state(node)
+    }
+
+    /// All nodes that are in the ring, join or leave it, or wait to enter it.
+    #[must_use]
+    pub fn members(self) -> Vec<Member> {
+        let mut members = status::members(&self.shared.cluster);
+        members.retain(|member| !status::has_left(&self.shared.cluster, member.id));
+        members
+    }
+
+    /// True if `node` may only ask to join: it is new or was removed, and no admin has staged its join.
+    #[must_use]
+    pub fn awaits_join_approval(self, node: NodeId) -> bool {
+        self.shared.cluster.is_unadmitted(node)
+    }
+
+    /// True if this node has left the ring and has not requested to rejoin.
+    #[must_use]
+    pub fn has_left(self) -> bool {
+        status::has_left(&self.shared.cluster, self.shared.cluster.me)
+    }
+
+    /// The progress of this node in a ring change.
+    #[must_use]
+    pub fn ring_change_progress(self) -> RingChangeProgress {
+        self.components.rebalance.own_progress(
+            &self.shared.cluster,
+            &self.shared.replica,
+            &self.shared.out,
+            &self.shared.governor,
+            self.components.staging.staged_changes_hash(),
+        )
+    }
+
+    /// The bytes that transfers have received since this node started.
+    #[must_use]
+    pub const fn transfer_bytes_received(self) -> u64 {
+        self.components.rebalance.transfers.total_bytes
+    }
+
+    /// Returns the placements that buckets use.
+    #[must_use]
+    pub fn bucket_placements(self) -> Vec<Placement> {
+        self.shared.cluster.catalogue.distinct_placements()
+    }
+
+    /// The buckets that have more replicas than the ring has nodes, if any.
+    #[must_use]
+    pub fn under_replicated_buckets(self) -> Option<UnderReplicated> {
+        let cluster = &self.shared.cluster;
+        cluster.catalogue.under_replicated(&cluster.ring)
+    }
+
+    /// A node's name, or its id in hex if the node is unknown.
+    #[must_use]
+    pub fn node_name(self, node: NodeId) -> String {
+        self.shared.cluster.node_name(node)
+    }
+
+    /// A bucket's name, or its id in hex if the bucket is unknown or dropped.
+    #[must_use]
+    pub fn bucket_name(self, bucket: BucketId) -> String {
+        let name = self.shared.cluster.catalogue.name(bucket);
+        name.map_or_else(|| format!("{:016x}", bucket.0), ToOwned::to_owned)
+    }
+
+    /// The settings of a bucket, if this node knows it.
+    #[must_use]
+    pub fn bucket(self, name: &str) -> Option<Arc<BucketInfo>> {
+        Some(self.find_bucket(name)?.info)
+    }
+
+    /// The id and the settings of a bucket, if this node knows it.
+    #[must_use]
+    pub fn find_bucket(self, name: &str) -> Option<crate::cluster::buckets::Bucket> {
+        self.shared.cluster.catalogue.find(name).ok()
+    }
+
+    /// The buckets that this node knows.
+    #[must_use]
+    pub fn buckets(self) -> Vec<BucketInfo> {
+        self.shared.cluster.catalogue.list()
+    }
+
+    /// The members of the ring that have stopped responding to this node.
+    #[must_use]
+    pub fn unreachable_members(self) -> Vec<NodeId> {
+        self.shared.cluster.unreachable_members().collect()
+    }
+
+    /// True unless a peer has stopped responding to this node.
+    #[must_use]
+    pub fn can_reach(self, node: NodeId) -> bool {
+        self.shared.cluster.reaches(node)
+    }
+
+    /// Returns the data directory and boot counter by which gossip identifies this process.
+    #[must_use]
+    pub const fn gossip_process_id(self) -> (quorate_ring::NodeUuid, u64) {
+        self.shared.cluster.gossip.process_identity()
+    }
+
+    /// Returns the [`gossip_process_id`](Self::gossip_process_id) of the process that gossip sees running as `node`,
+    /// directly or through other members.
+    #[must_use]
+    pub fn peer_gossip_process_id(self, node: NodeId) -> Option<(quorate_ring::NodeUuid, u64)> {
+        let cluster = &self.shared.cluster;
+        let (row, _) = cluster.gossip.member(node)?;
+        cluster.is_seen_alive(node).then_some((row.uuid, row.boot))
+    }
+
+    /// True if `node` is a gossip neighbour: a peer that this node stays in contact with even when idle.
+    #[must_use]
+    pub fn is_gossip_neighbour(self, node: NodeId) -> bool {
+        self.shared.cluster.gossip.is_neighbour(node)
+    }
+
+    /// Returns the members of which this node must reach a majority to serve clients: its site's members if
+    /// the site can operate alone, and otherwise all members.
+    #[must_use]
+    pub fn members_for_majority(self) -> Vec<NodeId> {
+        let cluster = &self.shared.cluster;
+        let works_alone = cluster.is_majority_of_site(|_| true);
+        let members = cluster.ring.members().iter();
+        let needed = members.filter(|member| !works_alone || member.site == cluster.site());
+        needed.map(|member| member.id).collect()
+    }
+
+    /// Returns whether this node reaches enough replicas to read or to write most keys of a bucket. `None` if
+    /// there is no such bucket.
+    ///
+    /// Requiring all keys would be too strict: with two of five nodes down, some keys always lack a quorum.
+    #[must_use]
+    pub fn has_quorum(self, bucket: &str) -> Option<bool> {
+        let cluster = &self.shared.cluster;
+        let bucket = cluster.catalogue.find(bucket).ok()?;
+        if cluster.unreachable_members().next().is_none() {
+            return Some(true);
+        }
+        // The same rules as in `Cx::may_vote_in_paxos`, as far as this node knows the state of the others.
+        let abstains = |node| {
+            cluster.config.is_suspended_for_rebuild(node)
+                || node == cluster.me
+                    && self.is_accepted_by_site_only()
+                    && bucket.info.site_count() > 1
+        };
+        let usable = |node| {
+            cluster.reaches(node) && !(bucket.mode_rules().uses_consensus() && abstains(node))
+        };
+        Some(cluster.has_quorum_for_most_keys(&bucket, usable))
+    }
+
+    /// Returns the replication lag between this node and the replicas in each other site.
+    #[must_use]
+    pub fn site_lags(self) -> Vec<quorate_wire::SiteLag> {
+        let lags = self.components.anti_entropy.site_lags(&self.shared.cluster);
+        self.components.site_lags.fill_in_stored_lags(
+            lags,
+            self.shared
+                .clock
+                .majority_confirmed_time_ms(self.shared.cluster.now),
+        )
+    }
+
+    /// Returns the number of members in the ring that serves reads.
+    #[must_use]
+    pub fn ring_member_count(self) -> usize {
+        self.shared.cluster.ring.members().len()
+    }
+
+    /// Returns the number of corrupt records that were repaired since the start.
+    #[must_use]
+    pub fn repaired_corrupt_count(self) -> u64 {
+        self.components.corruption_totals.repaired
+    }
+
+    /// The state of replication between this node and each of its peers.
+    #[must_use]
+    pub fn peer_sync_reports(self) -> Vec<PeerSyncReport> {
+        self.components
+            .anti_entropy
+            .peer_sync_reports(self.shared.cluster.me, self.shared.cluster.now.mono)
+    }
+
+    /// Returns the ids of the running anti-entropy sessions that this node initiated.
+    #[must_use]
+    pub fn anti_entropy_sessions(self) -> Vec<u64> {
+        self.components.anti_entropy.session_ids().collect()
+    }
+
+    /// Returns the total bytes of all feed logs, and the time of their oldest entry in Unix milliseconds.
+    #[must_use]
+    pub fn feed_log_stats(self) -> (usize, Option<u64>) {
+        self.components.feed_logs.size_and_oldest_time()
+    }
+
+    /// Returns how many requests wait for a change, or for a page of a feed.
+    #[must_use]
+    pub const fn long_poll_count(self) -> usize {
+        self.shared.load.waiters
+    }
+
+    /// The share of time that background work may take now, in thousandths.
+    #[must_use]
+    pub fn background_time_share(self) -> u32 {
+        self.shared.governor.background_share()
+    }
+
+    /// How long the steps of each background job have taken since the start.
+    #[must_use]
+    pub fn background_time_by_job(self) -> Vec<(&'static str, Duration)> {
+        self.shared.governor.time_spent_by_job().to_vec()
+    }
+
+    /// Returns the approximate number of tombstones, and the number of keys queued for tombstone GC.
+    #[must_use]
+    pub fn tombstone_counts(self) -> (u64, usize) {
+        (
+            self.components.expiry.tombstone_count(),
+            self.components.gc.candidates.waiting_count(),
+        )
+    }
+
+    /// Returns what currently prevents this node from purging tombstones that are due, if anything.
+    #[must_use]
+    pub fn gc_blocker(self) -> Option<GcBlocker> {
+        self.components.gc.blocker(&self.shared.cluster)
+    }
+
+    /// True if this node's Merkle tree covers all its stored records.
+    #[must_use]
+    pub fn is_tree_ready(self) -> bool {
+        self.components.anti_entropy.are_trees_built()
+    }
+
+    /// Checks this node's Merkle tree against all its stored records, and describes a difference.
+    /// Returns `None` if they agree, or if the tree is not ready.
+    #[must_use]
+    pub fn audit_merkle_tree(self, objects: &[(Bytes, Bytes)]) -> Option<String> {
+        self.components
+            .anti_entropy
+            .audit_trees(&self.shared.cluster, objects)
+    }
+
+    /// Checks the Merkle tree that a restart would read against all stored records, and describes a
+    /// difference. `trees` is the content of [`Table::Trees`]. Returns `None` if they agree, or if
+    /// a restart would rebuild the tree.
+    ///
+    /// [`Table::Trees`]: crate::storage::Table::Trees
+    #[must_use]
+    pub fn audit_stored_tree(
+        self,
+        objects: &[(Bytes, Bytes)],
+        trees: Vec<(Bytes, Bytes)>,
+    ) -> Option<String> {
+        let cluster = &self.shared.cluster;
+        self.components
+            .anti_entropy
+            .audit_stored_hashes(cluster, objects, trees)
+    }
+
+    /// The number of hints kept for other nodes, and the bytes that count towards the limit on
+    /// hints. None until all stored hints are indexed.
+    #[must_use]
+    pub fn hints_held(self) -> Option<(usize, usize)> {
+        let index = self.shared.replica.hint_index();
+        index
+            .is_complete()
+            .then(|| (index.count(), index.bytes_used_and_limit().0))
+    }
+
+    /// The hint totals for each owner, and the limit on the bytes of all hints.
+    #[must_use]
+    pub fn hints_by_owner(self) -> (Vec<(NodeId, HintTotals)>, usize) {
+        let bytes_max = self.shared.replica.hint_index().bytes_used_and_limit().1;
+        (
+            self.components
+                .hints
+                .totals_by_owner(&self.shared.cluster, &self.shared.replica),
+            bytes_max,
+        )
+    }
+
+    /// Whether this node stores, or is about to store, any hint in this partition of the ring that
+    /// serves reads. Also true while that is unknown.
+    #[must_use]
+    pub fn holds_hint_in_partition(self, partition: Partition) -> bool {
+        let tokens = self.shared.cluster.ring.partitions().token_range(partition);
+        self.shared.replica.has_hint_in_token_range(&tokens)
+    }
+
+    /// The number and total bytes of records set aside as outdated (quarantined), as of the last count.
+    #[must_use]
+    pub fn quarantine_totals(self) -> (u64, u64) {
+        self.components.directory.quarantine_totals()
+    }
+
+    /// How many reads were hedged.
+    #[must_use]
+    pub fn hedged_read_stats(self) -> HedgeBudget {
+        self.shared.latencies.hedging
+    }
+
+    /// The ring that requests are routed by.
+    pub fn ring_reply(self) -> RingReply {
+        RingReply {
+            ring: self.shared.cluster.routing_ring().to_bytes().into(),
+            state: self.shared.cluster.config.phase,
+            time_ms: self.cluster_time_ms(self.shared.cluster.now).unwrap_or(0),
+        }
+    }
+
+    /// The cluster's time in unix milliseconds. None until a majority of the clocks has confirmed
+    /// it to this process.
+    #[must_use]
+    pub fn cluster_time_ms(self, now: ClockReading) -> Option<u64> {
+        self.shared.clock.majority_confirmed_time_ms(now)
+    }
+
+    /// The cluster time in Unix milliseconds or, if unconfirmed, the estimate that this node uses for writes.
+    #[must_use]
+    pub fn estimated_time_ms(self, now: ClockReading) -> u64 {
+        self.shared.clock.estimated_time_ms(now)
+    }
+
+    /// Returns the current size and the maximum of every bounded queue and table.
+    #[must_use]
+    pub fn queue_size_gauges(self) -> Gauges {
+        let (keys, store_bytes) = self.shared.replica.active_keys_and_bytes();
+        let postponed = self.components.fencing.postponed_count_and_limit();
+        let hints = self.shared.replica.hint_index().bytes_used_and_limit();
+        let lookups = self.components.hints.lookup_count_and_limit();
+        let mut gauges = vec![
+            (
+                "requests_in_flight",
+                self.shared.load.requests,
+                self.shared.cluster.limits.requests_max,
+            ),
+            (
+                "request_bytes_in_flight",
+                self.shared.load.bytes,
+                self.shared.cluster.limits.request_bytes_max,
+            ),
+            (
+                "replica_keys",
+                keys,
+                self.shared.cluster.limits.replica_keys_max,
+            ),
+            // The maximum has slack, because a write admitted just below the limit may exceed the limit.
+            (
+                "store_queue_bytes",
+                store_bytes,
+                self.shared.cluster.limits.store_bytes_max
+                    + 2 * self.shared.cluster.limits.siblings_bytes_max,
+            ),
+            (
+                "repairs",
+                self.shared.repairs.len(),
+                self.shared.cluster.limits.repairs_max,
+            ),
+            (
+                "waiters",
+                self.shared.load.waiters,
+                self.shared.cluster.limits.waiters_max,
+            ),
+            (
+                "listeners",
+                self.components.watchers.len(),
+                self.shared.cluster.limits.watchers_max,
+            ),
+            ("ring_stash", postponed.0, postponed.1),
+            // The maximum has slack, because a hint admitted just below the limit may exceed the limit.
+            (
+                "hint_bytes",
+                hints.0,
+                hints.1 + 2 * self.shared.cluster.limits.siblings_bytes_max,
+            ),
+            ("hint_inquiries", lookups.0, lookups.1),
+            (
+                "recoveries",
+                self.components.operations.corrupt_record_recoveries().len(),
+                self.shared.cluster.limits.recoveries_max,
+            ),
+            (
+                "damages",
+                self.shared.replica.corrupt_record_count(),
+                self.shared.cluster.limits.corrupt_records_max,
+            ),
+        ];
+        let (tasks, tasks_max) = self.components.gc.voter.task_count_and_limit();
+        gauges.push(("gc_tasks", tasks, tasks_max));
+        let waiting = self.components.gc.candidates.waiting_count();
+        gauges.push(("gc_waiting", waiting, crate::maintain::gc::CANDIDATES_MAX));
+        for (pool, name) in ConcurrencyPool::ALL_POOLS {
+            gauges.push((
+                name,
+                self.components.range_server.reads_in_progress(pool),
+                pool.max_concurrent_reads(&self.shared.cluster.limits),
+            ));
+        }
+        gauges.extend(self.components.anti_entropy.sizes_and_limits());
+        gauges
+    }
+
+    /// This node's own status.
+    #[must_use]
+    pub fn status(self) -> NodeStatus {
+        // The server's count survives restarts, but lags by a few seconds.
+        let stored = self.shared.cluster.host_status.corruption_findings;
+        let corrupt = self.components.corruption_totals.found.max(stored);
+        let repaired = self.components.corruption_totals.repaired;
+        let (behind_keys, oldest) = self.components.anti_entropy.repair_backlog();
+        // The server's list is seconds old, and heartbeats show sooner that a connection works again.
+        let failures = self.shared.cluster.host_status.unreachable.iter();
+        let (unreachable, unreachable_causes) = failures
+            .filter(|(name, ..)| !self.can_reach(NodeId::from_name(name)))
+            .map(|(name, cause, why)| ((name.clone(), why.clone()), (name.clone(), *cause)))
+            .unzip();
+        let rebuilding = self
+            .shared
+            .cluster
+            .must_rebuild(self.shared.replica.identity())
+            || self.is_rebuilding();
+        NodeStatus {
+            name: self.shared.cluster.node_name(self.shared.cluster.me),
+            id: Some(self.shared.replica.identity().uuid.to_string()),
+            epoch: self.shared.cluster.ring.epoch().get(),
+            hints_held: self.shared.replica.hint_index().count() as u64,
+            hints_for: self.hint_counts_by_owner(),
+            corrupt,
+            repaired,
+            gaps: self.shared.cluster.gaps.len() as u64,
+            scrubbed_seconds_ago: self
+                .components
+                .anti_entropy
+                .ms_since_scrub(self.shared.cluster.now)
+                .map(|ms| ms / 1_000),
+            quarantine: self.components.directory.quarantine_totals().0,
+            disk_bytes: self.shared.cluster.host_status.disk_bytes,
+            disk_low: self.free_bytes_if_low(),
+            unreachable,
+            unreachable_causes,
+            certificate_expires: self.shared.cluster.host_status.certificate_expires,
+            issuer: self.shared.cluster.host_status.issuer.clone(),
+            trusted_issuers: self.shared.cluster.host_status.trusted_issuers.clone(),
+            version: Some(self.shared.cluster.host_status.release_version().to_owned()),
+            engine: self.shared.cluster.host_status.engine.map(str::to_owned),
+            supported_version: Some(ClusterVersion::NEWEST),
+            directory_version: Some(self.components.agreement.directory_version()),
+            draining: self.shared.cluster.drained_since.is_some(),
+            uptime_seconds: self
+                .shared
+                .cluster
+                .now
+                .mono
+                .since(self.shared.cluster.started_at)
+                .as_secs(),
+            rebuilding,
+            behind_keys,
+            site_lags: self.site_lags(),
+            building: self
+                .components
+                .indexes
+                .builds_in_progress(&self.shared.cluster),
+            jobs: self.background_jobs(),
+            stalls: stall_reports::describe_stalled_plans(
+                &self.shared.cluster,
+                &self.components.rebalance.transfers,
+                rebuilding,
+            ),
+            gc_blocker: self.gc_blocker(),
+            conditions: self.health_conditions(),
+            removed_but_running: self.shared.cluster.removed_but_running(),
+            oldest_pair: oldest.map(|(peer, agreed)| {
+                let ago = self.shared.cluster.now.mono.since(agreed);
+                (self.shared.cluster.node_name(peer), ago.as_secs())
+            }),
+            ..NodeStatus::default()
+        }
+    }
+
+    fn background_jobs(self) -> Vec<NodeJob> {
+        let now = self.shared.cluster.now.mono;
+        let transfers = |reason| self.components.rebalance.transfer_progress(reason, now);
+        let jobs = [
+            (JobKind::Rebuild, transfers(TransferReason::Rebuild)),
+            (JobKind::Refill, transfers(TransferReason::Refill)),
+            (JobKind::Transfer, transfers(TransferReason::RingChange)),
+            (
+                JobKind::Cleanup,
+                self.components.rebalance.cleanup_progress(now),
+            ),
+            (
+                JobKind::Scrub,
+                self.components.anti_entropy.scrub_progress(now),
+            ),
+        ];
+        jobs.into_iter()
+            .filter_map(|(kind, progress)| {
+                Some(NodeJob {
+                    kind,
+                    progress: progress?,
+                })
+            })
+            .collect()
+    }
+
+    /// The number of hints that this node holds for each replica.
+    fn hint_counts_by_owner(self) -> Vec<(String, u64)> {
+        let totals = self.shared.replica.hint_index().totals_by_owner();
+        totals
+            .map(|total| {
+                (
+                    self.shared.cluster.node_name(total.owner),
+                    total.count as u64,
+                )
+            })
+            .collect()
+    }
+}

@@ -1,0 +1,258 @@
+//! Routes the store's completions to the components that issued the commands.
+//!
+//! The outbox records a [`ScanPurpose`] for each scan, and a [`AfterPersistAction`] for each write of the node's
+//! own state. All other writes belong to the replica.
+
+use bytes::Bytes;
+use quorate_wire::Limit;
+
+use crate::{
+    effect::{
+        internal_message::OperationNotice,
+        observability_event::Event,
+        outbox::{AfterPersistAction, ScanPurpose},
+    },
+    maintain::data_directory::gc_epochs::{apply_stored_gc_epoch, restore_left_ring_flag},
+    message::TrafficClass,
+    node::components::Components,
+    runtime::context::SharedState,
+    serve::range_read::{page_server::send_digest, scan_rules::DerivedTableSources},
+    storage::{
+        Completion, IoId, Unreadable,
+        lost_range::{Gap, GapChange, RecordLoss},
+    },
+};
+
+impl Components {
+    pub(super) fn handle_completion(&mut self, shared: &mut SharedState, completion: Completion) {
+        match completion {
+            Completion::Read { io_id, value } => {
+                if shared
+                    .clock
+                    .on_timestamp_bound_read(io_id, &value, shared.cluster.now)
+                {
+                    shared.cx().renew_timestamp_lease();
+                } else {
+                    shared
+                        .replica
+                        .on_read_completed(shared.out.io_id_counter(), io_id, [value]);
+                }
+            }
+            Completion::ReadMany { io_id, values } => {
+                if let Some(ScanPurpose::ExistingRecords(handle)) =
+                    shared.out.take_scan_purpose(io_id)
+                {
+                    return shared
+                        .out
+                        .notify_operation(handle, OperationNotice::Records(values));
+                }
+                shared
+                    .replica
+                    .on_read_completed(shared.out.io_id_counter(), io_id, values);
+            }
+            Completion::Written { io_id, durable } => match shared
+                .out
+                .take_after_persist_action(io_id)
+            {
+                Some(continuation) => self.run_after_durable_write(shared, io_id, continuation),
+                None => shared
+                    .replica
+                    .handle_written(shared.out.io_id_counter(), io_id, durable),
+            },
+            Completion::DiskFull { io_id } => self.on_write_disk_full(shared, io_id),
+            Completion::Scanned { io_id, items, more } => {
+                self.route_scan_page(shared, io_id, items, more);
+            }
+            Completion::Failed { reason, .. } => {
+                self.store_failed = true;
+                shared.out.event(Event::StoreFailed { reason });
+            }
+        }
+    }
+
+    /// Runs the action that has waited for a write of the node's own state to become durable.
+    fn run_after_durable_write(
+        &mut self,
+        shared: &mut SharedState,
+        io_id: IoId,
+        continuation: AfterPersistAction,
+    ) {
+        let cx = &mut shared.cx();
+        match continuation {
+            AfterPersistAction::Send(to, message) => {
+                cx.out.send(to, TrafficClass::Control, *message)
+            }
+            AfterPersistAction::SendDigest(receipt) => send_digest(cx, *receipt),
+            AfterPersistAction::AdoptConfig(config) => self.adopt_config(shared, &config),
+            AfterPersistAction::ChangesStaged(waiter) => {
+                self.staging.on_stored(cx, waiter);
+                shared
+                    .cluster
+                    .record_staged_joins(&mut shared.out, self.staging.staged());
+            }
+            AfterPersistAction::Identity(identity) => {
+                if identity.uuid != self.directory.uuid() {
+                    let gossip = &mut shared.cluster.gossip;
+                    gossip.set_process_identity(identity.uuid, identity.boot_count);
+                }
+                self.directory
+                    .on_identity_stored(&mut shared.cx(), identity);
+            }
+            AfterPersistAction::IncarnationTable(version, to, response) => {
+                self.directory
+                    .on_incarnations_stored(cx, version, to, *response);
+            }
+            AfterPersistAction::GcEpochRaised(raise) => {
+                let first = apply_stored_gc_epoch(cx, raise);
+                self.gc.on_fence_stored(
+                    cx,
+                    self.rebalance.holds_only_owned_records(),
+                    raise,
+                    first,
+                );
+                if first {
+                    self.on_gc_epoch_raised(shared, [raise.slot]);
+                }
+            }
+            AfterPersistAction::LeftRingCleared(_) => self.reports.report_soon(cx.now.mono),
+            AfterPersistAction::Quarantine => self.directory.on_quarantine_written(cx),
+            AfterPersistAction::Discarded(to, id, count) => {
+                self.directory.on_quarantined_dropped(cx, to, id, count);
+            }
+            AfterPersistAction::TimestampLease => {
+                shared.clock.on_timestamp_bound_written(io_id, true);
+            }
+            AfterPersistAction::Gaps(change) => self.on_lost_ranges_stored(shared, change),
+            AfterPersistAction::DerivedTable => self.derived_tables().on_batch_written(cx, io_id),
+            AfterPersistAction::Nothing => {}
+        }
+    }
+
+    /// Handles a write that was rejected because the disk is full. No part of it was applied.
+    fn on_write_disk_full(&mut self, shared: &mut SharedState, io_id: IoId) {
+        shared.out.event(Event::Rejected {
+            limit: Limit::DiskFull,
+        });
+        let continuation = shared.out.take_after_persist_action(io_id);
+        let cx = &mut shared.cx();
+        match continuation {
+            Some(AfterPersistAction::Identity(identity)) => {
+                self.directory.on_identity_disk_full(cx, identity);
+            }
+            Some(AfterPersistAction::Quarantine) => {
+                self.directory.on_quarantine_disk_full(cx);
+            }
+            Some(AfterPersistAction::LeftRingCleared(left)) => restore_left_ring_flag(cx, left),
+            Some(AfterPersistAction::TimestampLease) => {
+                shared.clock.on_timestamp_bound_written(io_id, false);
+            }
+            Some(AfterPersistAction::DerivedTable) => {
+                self.derived_tables().on_batch_rejected(cx, io_id)
+            }
+            Some(_) => {}
+            None => {
+                for _ in cx.replica.records_in_store_command(io_id) {
+                    self.derived_tables().on_write_finished(cx, None);
+                }
+                shared
+                    .replica
+                    .on_disk_full(shared.out.io_id_counter(), io_id);
+            }
+        }
+    }
+
+    /// Passes a page of scan results to the component that requested the scan.
+    fn route_scan_page(
+        &mut self,
+        shared: &mut SharedState,
+        io_id: IoId,
+        page: Result<Vec<(Bytes, Bytes)>, Unreadable>,
+        more: bool,
+    ) {
+        let purpose = shared.out.take_scan_purpose(io_id);
+        let cx = &mut shared.cx();
+        match purpose {
+            Some(ScanPurpose::Hints) => {
+                shared.replica.index_hints(&page, more);
+                self.hints.on_page_scanned(&mut shared.cx(), &page, more);
+            }
+            Some(ScanPurpose::Trees) => {
+                let recovering = self.operations.corrupt_record_recoveries().len();
+                self.anti_entropy.on_page_scanned(
+                    cx,
+                    &mut self.expiry,
+                    recovering,
+                    io_id,
+                    &page,
+                    more,
+                );
+            }
+            Some(ScanPurpose::RangeRead) => {
+                let sources = DerivedTableSources {
+                    indexes: &self.indexes,
+                    logs: &self.feed_logs,
+                };
+                self.range_server
+                    .on_scan_result(cx, sources, io_id, &page, more);
+            }
+            Some(ScanPurpose::DerivedTable) => self
+                .derived_tables()
+                .on_page_scanned(cx, io_id, &page, more),
+            Some(ScanPurpose::ExistingRecords(handle)) => {
+                self.operations.deliver_local_result(
+                    cx,
+                    handle,
+                    OperationNotice::ScanPage {
+                        io_id,
+                        records: page,
+                        more,
+                    },
+                );
+            }
+            Some(ScanPurpose::Cleanup) => {
+                self.rebalance.on_cleanup_page(cx, io_id, page, more);
+                self.drive_cleanup(cx);
+            }
+            Some(ScanPurpose::Quarantine) => {
+                self.directory.on_quarantine_page(cx, io_id, page, more);
+            }
+            Some(ScanPurpose::Salvage) => self.directory.on_count_page(cx, io_id, page, more),
+            None => {}
+        }
+    }
+
+    fn on_lost_ranges_stored(&mut self, shared: &mut SharedState, change: GapChange) {
+        for gap in &change.closed {
+            shared.cluster.gaps.retain(|open| open != gap);
+            shared.replica.on_lost_range_recovered(*gap);
+        }
+        if change.opened.is_empty() {
+            self.corruption_totals.repaired += change.closed.len() as u64;
+            shared.out.event(Event::GapRefilled);
+        }
+        self.record_lost_ranges(shared, change.opened);
+        self.directory.schedule_quarantine_trim();
+        self.reports.report_soon(shared.cluster.now.mono);
+    }
+
+    /// Records the gaps of the store: token ranges in which corrupt blocks were dropped.
+    pub(super) fn record_lost_ranges(&mut self, shared: &mut SharedState, gaps: Vec<Gap>) {
+        let known = shared.cluster.gaps.len();
+        for gap in gaps {
+            if let Err(at) = shared.cluster.gaps.binary_search(&gap) {
+                shared.cluster.gaps.insert(at, gap);
+                shared.replica.non_voting_gaps.push(gap);
+                // Notify the replica only for the first new gap in this call.
+                if shared.cluster.gaps.len() == known + 1 {
+                    shared.replica.on_range_lost(shared.out.io_id_counter());
+                }
+                self.derived_tables()
+                    .invalidate(&shared.cx(), RecordLoss::Gap(gap));
+                self.corruption_totals.found += u64::from(!self.rebalance.refill.is_known_gap(gap));
+                // The store has moved the readable rows that may be outdated into the quarantine.
+                self.directory.schedule_quarantine_count();
+                self.reports.report_soon(shared.cluster.now.mono);
+            }
+        }
+    }
+}

@@ -1,0 +1,266 @@
+//! The local step of coordinating a write.
+//!
+//! Any state read from other replicas is merged first. The write is then applied according to the
+//! bucket's mode, and the result becomes the key's latest state.
+
+use std::{borrow::Cow, sync::Arc};
+
+use quorate_wire::Limit;
+use smallvec::SmallVec;
+
+use super::{
+    Replica,
+    key_job::{ActiveKey, AwaitedStoreWrite, Caller, JobResult, Rejection, WriteIntent},
+    local_record::{LocalRecord, encode_record},
+    record_location::Location,
+    size_limit::check_record_size,
+};
+use crate::{
+    model::versions::{
+        ApplyOutcome, MergeOutcome, OpId, RemoteMergeError, VersionSet, VersionWrite, WriteChecks,
+        counter::{AckState, IncrementArgs},
+        merge_remote_state, merge_with_actor_rule,
+        mode::{
+            WriteEffect,
+            backup_restore::{self, RestoreAs, RestorePayload},
+            document, lww, or_set, siblings,
+        },
+    },
+    storage::format,
+};
+
+impl Replica {
+    pub(super) fn coordinate(
+        &mut self,
+        entry: &mut ActiveKey,
+        location: &Location,
+        caller: Caller,
+        intent: WriteIntent,
+    ) -> AwaitedStoreWrite {
+        match self.try_coordinate(entry, location, intent) {
+            Ok((result, waits)) => {
+                self.job_results
+                    .push_back((caller, location.clone(), result));
+                waits
+            }
+            Err(rejection) => {
+                self.reject_job(caller, location.clone(), rejection);
+                AwaitedStoreWrite::No
+            }
+        }
+    }
+
+    fn try_coordinate(
+        &mut self,
+        entry: &mut ActiveKey,
+        location: &Location,
+        mut intent: WriteIntent,
+    ) -> Result<(JobResult, AwaitedStoreWrite), Rejection> {
+        if location.is_hint() {
+            let gc_epoch = self.gc_epoch(location.key.token);
+            self.counters
+                .merge_last_delivered_hint(location, gc_epoch, &mut intent);
+        }
+        let suspect =
+            entry.latest.may_lack_writes() && !self.corruptions.is_unrecoverable(&location.key);
+        let merged = match (&entry.latest, &intent.base) {
+            (LocalRecord::Unreadable, None) if suspect => return Err(Rejection::Unreadable),
+            (latest, Some(base)) => {
+                let received = self.merge_received(location, latest.version_set(), base.clone())?;
+                // If the key is absent here and the other replicas' state is empty too, the key stays
+                // absent.
+                let nothing = received.version_set.version_vector().is_empty();
+                (!nothing).then_some((Cow::Owned(received.version_set), received.changed))
+            }
+            (latest, None) => latest
+                .version_set()
+                .map(|local| (Cow::Borrowed(local), false)),
+        };
+        let mut changed = merged.as_ref().is_some_and(|(_, changed)| *changed);
+        let local = merged.map(|(version_set, _)| version_set);
+        let seen = local.as_deref();
+        let write = &intent.write;
+        let replaces = intent.effect.rules().replaces_context;
+        let is_known = seen.is_some_and(|local| local.find_op(write.op).is_some());
+        let retry = (is_known && replaces).then(|| write.clone());
+        let mut op_ids = SmallVec::<[OpId; 2]>::new();
+        if replaces {
+            op_ids.extend_from_slice(&write.context.seen_ops);
+        }
+        op_ids.push(write.op);
+        let counted_at_ms = intent.effect.rules().counts_changes.then_some(write.now_ms);
+        // A delta would lack the operation ids of all but the first value of a restore.
+        let has_one_op = !matches!(intent.effect, WriteEffect::Restore(_));
+        let (bytes_max, now_ms) = (intent.record_bytes_max(), write.now_ms);
+        match self.apply_write_by_mode(location, seen, intent)? {
+            ApplyOutcome::NewVersion {
+                dot,
+                version_set,
+                rule,
+            } => {
+                // A fallback sends no delta, because the owners are unlikely to have the state that it builds
+                // on.
+                let before = seen.filter(|_| {
+                    !location.is_hint() && !version_set.rules().has_derived_version_vector()
+                });
+                let delta = before.filter(|_| has_one_op).map(|before| {
+                    let mut delta = version_set.delta_since(before, &op_ids);
+                    delta.partial.omit_unchanged_fields(before);
+                    delta
+                });
+                let count = counted_at_ms
+                    .and_then(|now_ms| version_set.rules().count_changes(seen, now_ms));
+                let new = encode_record(&location.key, version_set, suspect);
+                let LocalRecord::Present(stored) = &new else {
+                    unreachable!("just encoded")
+                };
+                // A rejected increment has never left this node, so it needs no tracking.
+                check_record_size(&location.key, seen, stored, bytes_max, now_ms)
+                    .inspect_err(|_| self.counters.record_ack_state(dot, AckState::Acknowledged))?;
+                let result = JobResult::Coordinated {
+                    dot: Some(dot),
+                    changes: count,
+                    rule,
+                    stored: Arc::clone(stored),
+                    delta: delta.and_then(|delta| {
+                        format::encode_delta(&location.key, delta, stored.bytes.len())
+                    }),
+                };
+                entry.latest = new;
+                Ok((result, AwaitedStoreWrite::ForNextWrite))
+            }
+            ApplyOutcome::AlreadyApplied => {
+                let mut known = local.expect("the key knows the operation").into_owned();
+                if let Some(retry) = retry {
+                    let issued_ms = retry.written_at_ms;
+                    changed |=
+                        known.record_replaced_ops(retry.op, &retry.context, issued_ms, now_ms);
+                }
+                if changed {
+                    entry.latest = encode_record(&location.key, known, suspect);
+                }
+                let LocalRecord::Present(stored) = &entry.latest else {
+                    unreachable!("the operation was found in it")
+                };
+                let result = JobResult::Coordinated {
+                    dot: None,
+                    rule: None,
+                    stored: Arc::clone(stored),
+                    delta: None,
+                    changes: None,
+                };
+                let waits = if changed {
+                    AwaitedStoreWrite::ForNextWrite
+                } else {
+                    AwaitedStoreWrite::ForPendingWrites
+                };
+                Ok((result, waits))
+            }
+            ApplyOutcome::OpIdReused => Err(Rejection::OpIdReused),
+            ApplyOutcome::TooOld => Err(Rejection::TooOld),
+            ApplyOutcome::LeaseExhausted => Err(Rejection::Limit(Limit::EpochLease)),
+        }
+    }
+
+    /// Applies a write under its bucket's mode. `local` is the key's merged state, or `None` if it is absent.
+    fn apply_write_by_mode(
+        &mut self,
+        location: &Location,
+        local: Option<&VersionSet>,
+        intent: WriteIntent,
+    ) -> Result<ApplyOutcome, Rejection> {
+        let write = intent.write;
+        let checks = &intent.checks;
+        let allocator = &mut self.dot_allocator;
+        match intent.effect {
+            WriteEffect::AddSibling => siblings::put(local, allocator, write, checks),
+            WriteEffect::UpdateSiblings => {
+                siblings::ttl_renewal::put_keeping_expiry(local, allocator, write, checks)
+            }
+            WriteEffect::Renew => siblings::ttl_renewal::renew(local, allocator, write, checks),
+            WriteEffect::AddSetMember => or_set::add(local, allocator, write, checks),
+            WriteEffect::Overwrite => lww::put(local, allocator, write, checks),
+            WriteEffect::EditDocument(edit) => {
+                document::write::apply(local, allocator, write, checks, edit)
+            }
+            WriteEffect::Increment(increment) => {
+                self.apply_counter_write(location, local, &write, checks, Some(increment))
+            }
+            WriteEffect::DeleteCounter => {
+                self.apply_counter_write(location, local, &write, checks, None)
+            }
+            WriteEffect::Restore(payload) => {
+                self.restore_from_backup(location, local, write, checks, &payload)
+            }
+        }
+    }
+
+    fn apply_counter_write(
+        &mut self,
+        location: &Location,
+        local: Option<&VersionSet>,
+        write: &VersionWrite,
+        checks: &WriteChecks,
+        increment: Option<IncrementArgs>,
+    ) -> Result<ApplyOutcome, Rejection> {
+        checks.check_disk_and_precondition(local, write)?;
+        let gc_epoch = self.gc_epoch(location.key.token);
+        self.counters.apply(
+            &mut self.dot_allocator,
+            location,
+            gc_epoch,
+            local,
+            write,
+            increment,
+        )
+    }
+
+    /// Merges a received state into the local one. Merging into a counter's hint never starts a new actor,
+    /// because a fallback tracks its last dot in memory instead (see `fallback_shards`).
+    pub(super) fn merge_received(
+        &mut self,
+        location: &Location,
+        local: Option<&VersionSet>,
+        incoming: VersionSet,
+    ) -> Result<MergeOutcome, RemoteMergeError> {
+        if location.is_hint() && incoming.counter().is_some() {
+            return merge_with_actor_rule(None, local, incoming, &mut self.dot_allocator);
+        }
+        merge_remote_state(local, incoming, &mut self.dot_allocator)
+    }
+
+    /// Replaces all values of a key with those from a backup.
+    fn restore_from_backup(
+        &mut self,
+        location: &Location,
+        local: Option<&VersionSet>,
+        mut write: VersionWrite,
+        checks: &WriteChecks,
+        payload: &RestorePayload,
+    ) -> Result<ApplyOutcome, Rejection> {
+        if local.is_some_and(|local| payload.is_applied(local, &write)) {
+            return Ok(ApplyOutcome::AlreadyApplied);
+        }
+        payload.check_disk_and_unchanged(local, &write, checks)?;
+        // The key is unchanged, so it cannot have applied and forgotten an earlier attempt.
+        write.sent_ms = None;
+        match &payload.restore_as {
+            RestoreAs::Versions => Ok(payload.put_versions(local, &mut self.dot_allocator, write)),
+            RestoreAs::Document(layers) => {
+                payload.put_document(local, &mut self.dot_allocator, &write, layers)
+            }
+            RestoreAs::Counter(increment) => {
+                let cleared = local
+                    .map(|local| backup_restore::cleared_counter(local, &write.context))
+                    .transpose()?;
+                self.apply_counter_write(
+                    location,
+                    cleared.as_ref(),
+                    &write,
+                    &backup_restore::NO_WRITE_CHECKS,
+                    Some(*increment),
+                )
+            }
+        }
+    }
+}

@@ -1,0 +1,131 @@
+//! The second phase of a write: waits while the local replica creates the version (`replica::coordinate`).
+//!
+//! Another replica takes over as coordinator if the local record is slow to read, or if it is corrupt and
+//! cannot be recovered from a quorum.
+
+use std::time::Duration;
+
+use quorate_gossip::Instant;
+use quorate_ring::NodeId;
+use quorate_wire::Limit;
+
+use super::{
+    coordinator_state::{Coordinator, NextStep, PreReadResult},
+    errors,
+    forward::CoordinatorCandidates,
+    pre_read::READ_AGE_MAX,
+};
+use crate::{
+    effect::{internal_message::OperationNotice, observability_event::Event},
+    replica::{Job, JobResult, Rejection},
+    runtime::context::Cx,
+};
+
+/// If the disk takes this long to read the record, another replica is asked to coordinate the write.
+const SLOW_READ_TIMEOUT: Duration = Duration::from_millis(100);
+
+#[derive(Debug)]
+pub(super) struct LocalWrite {
+    /// When to cancel the job if it is still waiting for the disk. `None` once that time has passed.
+    cancel_at: Option<Instant>,
+}
+
+impl LocalWrite {
+    /// Submits the job that creates the version. Returns `None` if the timestamp lease is not ready.
+    pub(super) fn start(
+        cx: &mut Cx<'_>,
+        coordinator: &Coordinator,
+        PreReadResult(base, gc_epoch): PreReadResult,
+    ) -> Option<Self> {
+        match coordinator.write.build_write_intent(cx, base, gc_epoch) {
+            Ok(intent) => {
+                let job = Job::Coordinate(Box::new(intent));
+                cx.submit_job(coordinator.handle, coordinator.local_copy_location(), job);
+            }
+            Err(Limit::StampLease) if cx.is_renewing_timestamp_lease() => return None,
+            Err(limit) => {
+                let rejected = JobResult::Rejected(Rejection::Limit(limit));
+                cx.out
+                    .notify_operation(coordinator.handle, OperationNotice::JobDone(rejected));
+            }
+        }
+        let can_forward = coordinator.request.is_some();
+        let timeout = if can_forward {
+            SLOW_READ_TIMEOUT
+        } else {
+            READ_AGE_MAX
+        };
+        let cancel_at = Some(cx.now.mono + timeout);
+        Some(Self { cancel_at })
+    }
+
+    pub(super) const fn next_timeout(&self) -> Option<Instant> {
+        self.cancel_at
+    }
+
+    pub(super) fn on_timeout(
+        &mut self,
+        cx: &mut Cx<'_>,
+        coordinator: &mut Coordinator,
+    ) -> NextStep {
+        let is_due = self.cancel_at.take_if(|at| *at <= cx.now.mono).is_some();
+        if is_due && try_cancel(cx, coordinator) {
+            return on_slow_disk(cx, coordinator);
+        }
+        NextStep::Wait
+    }
+}
+
+/// Cancels the job that creates the version. Returns false if it has already run.
+pub(super) fn try_cancel(cx: &mut Cx<'_>, coordinator: &Coordinator) -> bool {
+    cx.replica
+        .cancel_queued_jobs(coordinator.local_copy_location(), coordinator.handle)
+}
+
+/// Decides how a write continues after the local replica has rejected it.
+pub(super) fn on_rejected(
+    cx: &mut Cx<'_>,
+    coordinator: &mut Coordinator,
+    why: &Rejection,
+) -> NextStep {
+    // Read from a quorum if the local record lacks versions, or if tombstone GC has invalidated an earlier
+    // read, whose result may contain deleted values.
+    let lacks_versions = matches!(why, Rejection::Unreadable | Rejection::BehindContext);
+    if lacks_versions && !coordinator.needs_read || *why == Rejection::StaleGcEpoch {
+        return NextStep::Read;
+    }
+    if let Rejection::Limit(limit) = *why {
+        if matches!(limit, Limit::ReplicaKeys | Limit::KeyQueue) && coordinator.request.is_some() {
+            return on_slow_disk(cx, coordinator);
+        }
+        cx.out.event(Event::Rejected { limit });
+    }
+    let is_other = |node: &NodeId| *node != cx.cluster.me && cx.cluster.reaches(*node);
+    let may_succeed_elsewhere = *why == Rejection::Unreadable
+        || *why == Rejection::CounterFull && coordinator.quorum.owners().iter().any(is_other);
+    if may_succeed_elsewhere && let Some(request) = coordinator.request.take() {
+        return NextStep::Forward(
+            request,
+            alternative_coordinators(cx, coordinator).without_owner(cx.cluster.me),
+        );
+    }
+    NextStep::Fail(errors::local_rejection_error(cx, &coordinator.write, why))
+}
+
+fn on_slow_disk(cx: &Cx<'_>, coordinator: &mut Coordinator) -> NextStep {
+    match coordinator.request.take() {
+        Some(request) => NextStep::Forward(
+            request,
+            alternative_coordinators(cx, coordinator).with_this_node_last(),
+        ),
+        // This write was forwarded, and its sender may have tried another coordinator by now.
+        None => coordinator.restart_as_retry(),
+    }
+}
+
+fn alternative_coordinators(
+    cx: &Cx<'_>,
+    Coordinator { write, .. }: &Coordinator,
+) -> CoordinatorCandidates {
+    CoordinatorCandidates::for_eventual_key(cx, write.record_key.clone(), write.sloppy)
+}

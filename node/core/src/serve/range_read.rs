@@ -1,0 +1,32 @@
+//! Range reads: the replica's side, and the coordinators of listings and queries.
+//!
+//! A coordinator sends [`ReadRange`](crate::message::range::ReadRange) to some nodes. Each replies with its
+//! first *rows* of the range, and the key at which it stopped. The coordinator uses the rows up to the
+//! earliest of those keys, and continues from there. No node keeps state between pages.
+//!
+//! A *query* reads the items of one key, or the terms of a secondary index. An item is an ordinary record,
+//! and the items of a key lie together on disk, in order. An index is a table on each node, with an entry
+//! for each term of that node's own records. A query merges and repairs nothing itself: where the rows are
+//! inconclusive, it runs an ordinary get. So each item has all the guarantees of a get.
+//!
+//! | file | what it does |
+//! |---|---|
+//! | `server.rs` | serves the pages of all kinds: duplicates, backpressure, the epoch fence |
+//! | `read.rs` | fills one page from the store |
+//! | `scan_rules.rs` | for each kind: what is scanned, when a node must reject the read, and what a row contains |
+//! | `merge.rs` | aligns the pages of several nodes, and compares their copies |
+//! | `cursor.rs` | the envelope of the cursors that clients get |
+//! | `listing.rs` | the coordinator of a listing of keys, with or without values |
+//! | `query_plan.rs` | checks a query, and turns its range and cursor into store keys |
+//! | `query.rs` | the coordinator of a query |
+//!
+//! To add a kind of range read, add a variant to `RangeReadPurpose`, and its arms in `scan_rules.rs`.
+
+pub(crate) mod cursor;
+pub(crate) mod key_listing;
+mod local_page_read;
+pub(crate) mod merge_pages;
+pub(crate) mod page_server;
+pub(crate) mod query;
+mod query_plan;
+pub(crate) mod scan_rules;

@@ -1,0 +1,167 @@
+//! Recovers the corrupt record of a strong key.
+//!
+//! The corrupt record has also lost this node's Paxos promise, on which a proposer may still rely.
+//! So all other owners first promise a new round, which ends every earlier round. Then the newest
+//! state among them replaces the record.
+
+use std::time::Duration;
+
+use quorate_gossip::Instant;
+use quorate_ring::{NodeId, Phase};
+
+use super::resend_timer;
+use crate::{
+    message::strong_paxos::{StrongRequest, StrongVote},
+    model::versions::{VersionSet, strong::Round},
+    replica::{Caller, CorruptionId, Job, OpHandle},
+    runtime::{
+        context::Cx,
+        operation_table::{
+            ExclusiveKeyRole, Flow, GcEpochSlots, Input, Operation, OperationFlags, Reply,
+        },
+        scatter_gather::Gather,
+    },
+    storage::{RecordKey, format},
+};
+
+/// The time limit of one attempt. The next access to the key starts another attempt.
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// One attempt to recover a strong key.
+#[derive(Debug)]
+pub(crate) struct RecoveryOp {
+    record_key: RecordKey,
+    corruption_id: CorruptionId,
+    /// All owners except this node.
+    other_owners: Vec<NodeId>,
+    round: Round,
+    /// The state that each owner held when it promised `round`.
+    promises: Gather<StrongRequest, VersionSet>,
+    deadline: Instant,
+}
+
+impl RecoveryOp {
+    /// Starts a recovery. `None` if there is no other owner, if one is unreachable, or during a ring change.
+    pub(crate) fn start(cx: &mut Cx<'_>, handle: OpHandle, record_key: RecordKey) -> Option<Self> {
+        let mut others = cx.cluster.owners(&record_key);
+        others.retain(|node| *node != cx.cluster.me);
+        let ready = cx.cluster.config.phase == Phase::Stable && cx.may_vote_in_paxos(&record_key);
+        if others.is_empty() || !ready || !others.iter().all(|node| cx.cluster.reaches(*node)) {
+            return None;
+        }
+        let mut op = Self {
+            corruption_id: cx.replica.corruption_id(&record_key)?,
+            other_owners: others,
+            round: Round::lowest_with_sequence(cx.replica.gc_epoch(record_key.token).get()),
+            record_key,
+            promises: Gather::new(handle),
+            deadline: cx.now.mono + TIMEOUT,
+        };
+        op.send_paxos_prepare(cx, op.round);
+        Some(op)
+    }
+
+    /// Asks all other owners to promise a Paxos round higher than `above`.
+    fn send_paxos_prepare(&mut self, cx: &mut Cx<'_>, above: Round) {
+        if let Ok(round) = cx.replica.next_round(above, cx.cluster.ring.epoch()) {
+            self.round = round;
+        }
+        let prepare = StrongRequest::Prepare {
+            key: self.record_key.clone(),
+            round: self.round,
+        };
+        let others = self.other_owners.iter().copied();
+        self.promises.begin_next_round();
+        self.promises
+            .set_timer(cx, resend_timer(cx, others.clone()));
+        self.promises.call_all(cx, others, &prepare);
+    }
+
+    fn on_vote(&mut self, cx: &mut Cx<'_>, reply: Reply) -> Flow {
+        match self.promises.accept_reply(cx, reply) {
+            Some((from, StrongVote::Promised { record, gc_epoch })) => {
+                if cx.check_gc_epoch(from, self.record_key.token, gc_epoch)
+                    && let Ok(decoded) = format::decode(&self.record_key, &record)
+                {
+                    self.promises.record_response(from, decoded.version_set);
+                }
+            }
+            Some((_, StrongVote::Rejected { promised })) => self.send_paxos_prepare(cx, promised),
+            Some((_, StrongVote::Accepted { .. })) | None => {}
+        }
+        if !self.promises.is_complete() {
+            return self.wait_for_next_timeout();
+        }
+        let mut newest = VersionSet::new();
+        for (_, state) in self.promises.responses() {
+            newest.merge(state).ok();
+        }
+        let job = Job::Recover(self.corruption_id, self.round, newest);
+        cx.submit_job_for(Caller::Nobody, &self.record_key, job);
+        Flow::Finished
+    }
+}
+
+impl Operation for RecoveryOp {
+    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
+        match input {
+            Input::Reply(reply) => self.on_vote(cx, reply),
+            Input::Timeout if cx.now.mono < self.deadline => {
+                self.promises.resend_if_due(cx);
+                self.wait_for_next_timeout()
+            }
+            // Abandon the attempt: it timed out, or the promises may be from former owners or predate a GC.
+            Input::Timeout | Input::ConfigChanged | Input::GcEpochRaised => Flow::Finished,
+            Input::Notice(_) | Input::Cancel => self.wait_for_next_timeout(),
+        }
+    }
+
+    fn wait_for_next_timeout(&self) -> Flow {
+        self.promises.wait_for_next_timeout(self.deadline)
+    }
+
+    fn operation_flags(&self) -> OperationFlags {
+        OperationFlags {
+            gc_slots: GcEpochSlots::for_token(self.record_key.token),
+            role: Some(ExclusiveKeyRole::Recovery(self.record_key.clone())),
+            ..OperationFlags::default()
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+    use crate::{
+        message::Message,
+        model::gc_epoch::GcEpoch,
+        node::fixture::{Fixture, node_id, record, record_key},
+        runtime::operation_table::ReplyBody,
+    };
+
+    #[test]
+    fn strong_recovery_needs_promises_from_all_other_owners() {
+        let mut fixture = Fixture::new(3);
+        fixture.store_raw("lock", Bytes::from_static(b"rotten"));
+        fixture.get("lock", 1);
+        let cx = &mut fixture.node.shared.cx();
+        let handle = cx.out.new_op_handle();
+        let record_key = record_key(cx.cluster, "lock");
+        let record = record(&record_key, VersionSet::new());
+        let mut recover =
+            RecoveryOp::start(cx, handle, record_key).expect("the corruption is known");
+        for (owner, is_over) in [(2, false), (2, false), (3, true)] {
+            let id = handle.first_rpc_id().next_round_id();
+            let vote = StrongVote::Promised {
+                record: record.clone(),
+                gc_epoch: GcEpoch::ZERO,
+            };
+            let body = ReplyBody::Message(Message::StrongVoted { id, vote });
+            let from = node_id(owner);
+            let flow = recover.on_vote(cx, Reply { from, id, body });
+            assert_eq!(flow == Flow::Finished, is_over);
+        }
+    }
+}

@@ -1,0 +1,309 @@
+//! The registry of all connections to this node, with the address, user and close signals of each.
+//!
+//! `admission.rs` decides which connections to evict when there are too many.
+//!
+//! The registry only signals a connection to close. The connection's task then closes it as its protocol
+//! requires, and drops its [`ConnectionHandle`].
+
+use std::{
+    net::SocketAddr,
+    sync::{Arc, Mutex, MutexGuard},
+    time::Duration,
+};
+
+use rustc_hash::FxHashMap;
+use tokio::{
+    sync::Notify,
+    time::{Instant, timeout},
+};
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    connection_admission::{Admission, ConnectionId, PortFull},
+    connection_limits::{ConnectionLimits, Port},
+    user::{AuthMethod, BadCredential, User},
+};
+
+/// How often a port that is out of sockets tries to evict a connection whose grace period has ended.
+const EVICT_EVERY: Duration = Duration::from_millis(10);
+
+/// All open connections.
+#[derive(Debug)]
+pub(crate) struct Connections {
+    pub(crate) limits: ConnectionLimits,
+    table: Mutex<ConnectionTable>,
+    /// Wakes the acceptors when a connection has ended.
+    connection_ended: Notify,
+}
+
+#[derive(Debug)]
+struct ConnectionTable {
+    entries: FxHashMap<ConnectionId, ConnectionEntry>,
+    admission: Admission,
+}
+
+#[derive(Debug)]
+struct ConnectionEntry {
+    port: Port,
+    address: SocketAddr,
+    /// On the HTTP port: the user of the latest request.
+    user: Option<Arc<User>>,
+    /// Cancelled, and replaced by a fresh token, when the credential of `user` becomes invalid.
+    access_ended: CancellationToken,
+    closing: CancellationToken,
+}
+
+/// One connection in the registry. Dropping it removes the connection.
+#[derive(Debug)]
+pub(crate) struct ConnectionHandle {
+    registry: Arc<Connections>,
+    id: ConnectionId,
+    /// Cancelled when the socket must be dropped immediately. That also cancels `closing`.
+    pub(crate) aborted: CancellationToken,
+    /// Cancelled when the connection should close gracefully.
+    pub(crate) closing: CancellationToken,
+}
+
+/// Marks a connection on which a request or a response is in progress.
+#[derive(Debug)]
+pub(crate) struct BusyGuard(Arc<ConnectionHandle>);
+
+impl Connections {
+    pub(crate) fn new(limits: ConnectionLimits) -> Arc<Self> {
+        Arc::new(Self {
+            limits,
+            table: Mutex::new(ConnectionTable {
+                entries: FxHashMap::default(),
+                admission: Admission::new(limits),
+            }),
+            connection_ended: Notify::new(),
+        })
+    }
+
+    fn lock_table(&self) -> MutexGuard<'_, ConnectionTable> {
+        self.table.lock().expect("a panic ends the process")
+    }
+
+    /// The number of authenticated connections on a port. Only these count against the port's limit.
+    pub(crate) fn authenticated_count(&self, port: Port) -> usize {
+        self.lock_table().admission.authenticated_count(port)
+    }
+
+    /// The number of connections on a port that have no user yet.
+    pub(crate) fn unauthenticated_count(&self, port: Port) -> usize {
+        self.lock_table().admission.unauthenticated_count(port)
+    }
+
+    /// The number of connections from other members. Looks at every connection.
+    pub(crate) fn peer_count(&self) -> usize {
+        let table = self.lock_table();
+        let users = table
+            .entries
+            .values()
+            .filter_map(|entry| entry.user.as_ref());
+        users
+            .filter(|user| user.auth_method == AuthMethod::NodeCertificate)
+            .count()
+    }
+
+    /// Returns the user of each connection that has one.
+    pub(crate) fn connected_users(&self) -> Vec<Arc<User>> {
+        self.lock_table()
+            .entries
+            .values()
+            .filter_map(|entry| entry.user.clone())
+            .collect()
+    }
+
+    /// Logs out the users that `check` rejects, and returns them. Their connections close, except on the HTTP
+    /// port, where a proxy may send the requests of many users over one connection. Also closes the
+    /// connections that have not authenticated in time.
+    pub(crate) fn evict_invalid_users(
+        &self,
+        check: impl Fn(&User) -> Result<(), BadCredential>,
+    ) -> Vec<(Arc<User>, SocketAddr, BadCredential)> {
+        let now = Instant::now();
+        let mut ended = Vec::new();
+        let ConnectionTable { entries, admission } = &mut *self.lock_table();
+        admission.expire_unauthenticated(now);
+        // Cache the results, because thousands of connections may share one token.
+        let mut results = FxHashMap::default();
+        let mut rejection = |user: &Arc<User>| {
+            results
+                .entry(Arc::as_ptr(user))
+                .or_insert_with(|| check(user).err())
+                .clone()
+        };
+        for (id, entry) in entries {
+            let Some(why) = entry.user.as_ref().and_then(&mut rejection) else {
+                continue;
+            };
+            ended.extend(entry.user.take().map(|user| (user, entry.address, why)));
+            admission.release_user_slot(*id, now);
+            std::mem::take(&mut entry.access_ended).cancel();
+            if entry.port != Port::Http {
+                entry.closing.cancel();
+            }
+        }
+        ended
+    }
+
+    /// True if memory is too short to add to the `present` number of idle HTTP connections, or of waiters.
+    /// The two are counted separately, so that waiters cannot block the write that would wake them.
+    pub(crate) fn lacks_memory(&self, present: usize) -> bool {
+        self.lock_table().admission.lacks_memory(present)
+    }
+
+    /// Records whether the process is close to the limit of the `memory` setting.
+    pub(crate) fn set_short_of_memory(&self, is_short: bool) {
+        self.lock_table().admission.is_short_of_memory = is_short;
+    }
+
+    /// Waits until `port` has a free socket for one more connection. Meanwhile, new clients wait in the
+    /// listener's backlog. Cancel-safe. Only one task per port may call this.
+    pub(crate) async fn wait_for_socket(&self, port: Port) {
+        loop {
+            let ended = self.connection_ended.notified();
+            if self
+                .lock_table()
+                .admission
+                .make_room_for_socket(port, Instant::now())
+            {
+                return;
+            }
+            let _ = timeout(EVICT_EVERY, ended).await;
+        }
+    }
+
+    /// Returns whether a QUIC handshake may begin. May abort an unauthenticated connection to allow it.
+    pub(crate) fn make_room_for_handshake(&self, address: SocketAddr) -> bool {
+        self.lock_table()
+            .admission
+            .make_room_for_handshake(address.ip(), Instant::now())
+    }
+
+    /// Registers a new connection. Call `wait_for_socket` or `make_room_for_handshake` first.
+    pub(crate) fn admit(
+        self: &Arc<Self>,
+        port: Port,
+        address: SocketAddr,
+    ) -> Arc<ConnectionHandle> {
+        let mut table = self.lock_table();
+        let (id, signals) = table
+            .admission
+            .add_connection(port, address.ip(), Instant::now());
+        let entry = ConnectionEntry {
+            port,
+            address,
+            user: None,
+            access_ended: CancellationToken::new(),
+            closing: signals.closing.clone(),
+        };
+        table.entries.insert(id, entry);
+        Arc::new(ConnectionHandle {
+            registry: self.clone(),
+            id,
+            aborted: signals.aborted,
+            closing: signals.closing,
+        })
+    }
+}
+
+impl ConnectionHandle {
+    fn lock_table(&self) -> MutexGuard<'_, ConnectionTable> {
+        self.registry.lock_table()
+    }
+
+    /// Sets or replaces the connection's user, and returns the [`Self::access_ended`] token. Fails if the
+    /// port is full and the user already has a fair share of it. Never fails for a cluster member.
+    pub(crate) fn authenticate(&self, user: Arc<User>) -> Result<CancellationToken, PortFull> {
+        let mut table = self.lock_table();
+        if user.auth_method == AuthMethod::NodeCertificate {
+            table.admission.exempt_from_limits(self.id);
+        } else {
+            table
+                .admission
+                .claim_user_slot(self.id, &user.principal.name, Instant::now())?;
+        }
+        let entry = table
+            .entries
+            .get_mut(&self.id)
+            .expect("an entry lives as long as its registration");
+        entry.user = Some(user);
+        Ok(entry.access_ended.clone())
+    }
+
+    /// Awaits `delay` with the login timer paused, because the node and not the client causes the delay.
+    pub(crate) async fn pause_login_timer<T>(&self, delay: impl Future<Output = T>) -> T {
+        self.lock_table()
+            .admission
+            .pause_login_timer(self.id, Instant::now());
+        let outcome = delay.await;
+        self.lock_table()
+            .admission
+            .resume_login_timer(self.id, Instant::now());
+        outcome
+    }
+
+    /// The user whose quotas the connection uses. Empty for all unauthenticated connections.
+    pub(crate) fn user_name(&self) -> Arc<str> {
+        self.lock_table()
+            .admission
+            .user_of_connection(self.id)
+            .cloned()
+            .unwrap_or_default()
+    }
+
+    /// Returns a token that is cancelled when the credential of the connection's user is no longer valid.
+    pub(crate) fn access_ended_signal(&self) -> CancellationToken {
+        self.lock_table().entries[&self.id].access_ended.clone()
+    }
+
+    pub(crate) fn is_authenticated(&self) -> bool {
+        self.lock_table().entries[&self.id].user.is_some()
+    }
+
+    /// Marks the connection as busy until the guard is dropped.
+    pub(crate) fn mark_busy(self: &Arc<Self>) -> BusyGuard {
+        self.lock_table()
+            .admission
+            .adjust_busy_count(self.id, 1, Instant::now());
+        BusyGuard(self.clone())
+    }
+
+    pub(crate) fn is_busy(&self) -> bool {
+        self.lock_table().admission.is_busy(self.id)
+    }
+}
+
+impl Drop for BusyGuard {
+    fn drop(&mut self) {
+        self.0
+            .lock_table()
+            .admission
+            .adjust_busy_count(self.0.id, -1, Instant::now());
+    }
+}
+
+impl Drop for ConnectionHandle {
+    fn drop(&mut self) {
+        let mut table = self.lock_table();
+        table.entries.remove(&self.id);
+        table.admission.remove_connection(self.id);
+        drop(table);
+        self.registry.connection_ended.notify_waiters();
+    }
+}
+
+#[cfg(test)]
+impl Connections {
+    /// Returns a registry for the minimum memory budget and a limit of `files` open files.
+    pub(crate) fn with_file_limit(files: usize) -> Arc<Self> {
+        let budget = crate::memory::budget::MemoryBudget::new(None, None).unwrap();
+        Self::new(ConnectionLimits::new(budget, files))
+    }
+
+    pub(crate) fn admit_from_loopback(self: &Arc<Self>, port: Port) -> Arc<ConnectionHandle> {
+        self.admit(port, ([127, 0, 0, 1], 1).into())
+    }
+}

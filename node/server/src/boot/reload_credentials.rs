@@ -1,0 +1,128 @@
+//! Reloads certificates and revoked tokens at SIGHUP.
+//!
+//! Existing connections keep their certificates; new ones, in both directions, use the new certificates. If a
+//! file is unusable, the error is logged and the old settings stay, because the file may be in the middle of
+//! being replaced. New ids in `revoked_tokens` take effect even then.
+
+use std::{collections::BTreeSet, fs, path::PathBuf, sync::Arc};
+
+use quinn::Endpoint;
+use quorate_wire::CredentialId;
+use tokio::{
+    signal::unix::{Signal, SignalKind, signal},
+    sync::watch,
+};
+use tokio_util::sync::CancellationToken;
+use toml::de::DeTable;
+
+use crate::{
+    access::bearer_token::TokenVerifier,
+    config::{
+        error::ServeError,
+        files::{ConfigFileError, FrontendTls, read_config, read_credentials, read_key_file},
+    },
+    host::Host,
+    quic::accept::server_config,
+};
+
+/// Reloads certificates and revoked tokens from the configuration file into the running server.
+pub(super) struct Reloader {
+    pub(super) file: PathBuf,
+    /// The node's name at its start. A reload ignores a changed name in the configuration file.
+    pub(super) name: String,
+    pub(super) host: Arc<Host>,
+    pub(super) endpoint: Endpoint,
+    pub(super) public_tls: watch::Sender<FrontendTls>,
+}
+
+/// Why a reload has failed.
+#[derive(Debug, thiserror::Error)]
+enum ReloadError {
+    #[error(transparent)]
+    ConfigFile(#[from] ConfigFileError),
+    #[error(transparent)]
+    Serve(#[from] ServeError),
+    #[error(transparent)]
+    Tls(#[from] quorate_client::tls::TlsError),
+    #[error("the certificate belongs to another cluster")]
+    OtherCluster,
+}
+
+impl Reloader {
+    /// Reloads certificates and revoked tokens at every SIGHUP, until the node stops.
+    /// `earlier` holds any SIGHUP that has arrived during startup.
+    pub(super) async fn run(self, earlier: Option<Signal>, ended: CancellationToken) {
+        let Ok(mut hangup) = earlier.map_or_else(|| signal(SignalKind::hangup()), Ok) else {
+            tracing::warn!("cannot handle SIGHUP: certificates are loaded only at startup");
+            return;
+        };
+        let this = Arc::new(self);
+        while let Some(Some(())) = ended.run_until_cancelled(hangup.recv()).await {
+            let this = this.clone();
+            let reloaded = tokio::task::spawn_blocking(move || this.reload()).await;
+            match reloaded.expect("a panic ends the process") {
+                Ok(()) => tracing::info!("certificates and revoked tokens were reloaded"),
+                Err(error) => tracing::error!(
+                    %error,
+                    "the reload failed: the previous settings remain in effect, but any valid \
+                     ids in revoked_tokens are revoked"
+                ),
+            }
+        }
+    }
+
+    fn reload(&self) -> Result<(), ReloadError> {
+        // Apply new revocations even if the file is invalid. Only a valid file can lift a revocation.
+        let text = fs::read(&self.file).unwrap_or_default();
+        let mut revoked = parse_revoked_leniently(&String::from_utf8_lossy(&text));
+        revoked.extend(self.host.revoked_tokens.load().iter());
+        self.host.set_revoked_tokens(revoked);
+
+        let mut config = read_config(&self.file)?;
+        config.name.clone_from(&self.name);
+        config.validate().map_err(ServeError::from)?;
+        let credentials = read_credentials(&config)?;
+        if credentials.identity().cluster != self.host.cluster {
+            return Err(ReloadError::OtherCluster);
+        }
+        let tokens = TokenVerifier::new(read_key_file(&config.tls.cluster_key)?.token_keys);
+        let server = server_config(&credentials, self.host.buffers.budget)?;
+        let public = FrontendTls::read(&config)?;
+        self.host.renew_credentials(Arc::new(credentials))?;
+        self.public_tls.send_replace(public);
+        self.endpoint.set_server_config(Some(server));
+        self.host.tokens.store(Arc::new(tokens));
+        self.host
+            .set_revoked_tokens(parse_credential_ids(&config.revoked_tokens));
+        Ok(())
+    }
+}
+
+/// Parses credential ids, skipping malformed ones.
+pub(super) fn parse_credential_ids(
+    texts: impl IntoIterator<Item = impl AsRef<str>>,
+) -> BTreeSet<CredentialId> {
+    texts
+        .into_iter()
+        .filter_map(|text| text.as_ref().parse().ok())
+        .collect()
+}
+
+/// Extracts `revoked_tokens` from a configuration file, tolerating any errors in the file.
+fn parse_revoked_leniently(text: &str) -> BTreeSet<CredentialId> {
+    // Parsing begins at the setting, so that an open bracket above it cannot swallow it.
+    let lines = text.split_inclusive('\n');
+    let rest: String = lines
+        .skip_while(|line| !line.trim_start().starts_with("revoked_tokens"))
+        .collect();
+    let (table, _errors) = DeTable::parse_recoverable(&rest);
+    let list = table
+        .get_ref()
+        .get("revoked_tokens")
+        .and_then(|list| list.get_ref().as_array());
+    parse_credential_ids(
+        list.into_iter()
+            .flat_map(|list| list.iter())
+            .filter_map(|id| id.get_ref().as_str()),
+    )
+}

@@ -1,0 +1,228 @@
+//! Prevents an evicted node from restarting, and moves a node that has bootstrapped a second cluster back
+//! into the original cluster.
+//!
+//! The running node writes the reason to a file in its data directory, and stops. Once a [`EarlierClusterClaim`] is
+//! confirmed, the node asks a member for the ring, quarantines all its records, and deletes the rest of its
+//! state. It is then rebuilt like a node that has lost its disk. The file is deleted last, so a crash repeats
+//! these steps.
+
+use std::{
+    fs::{self, File},
+    io,
+    path::Path,
+};
+
+use bytes::Bytes;
+use quorate_core::{
+    cluster::pending_members::JoinResponse,
+    model::key::successor,
+    storage::{
+        ScanBounds, Table, Write,
+        stale_record_quarantine::{self, QUARANTINE_PREFIX},
+    },
+};
+use quorate_ring::{ClusterConfig, NodeId, NodeUuid, Ring};
+use quorate_store::{DiskEngine, Engine as _, SyncMode};
+use quorate_wire::QuarantineReason;
+use serde::{Serialize, de::DeserializeOwned};
+
+use super::bootstrap::adopt_join_response;
+use crate::{
+    config::{NodeConfig, error::ServeError, files::write_durably},
+    host::split_brain::{BootstrapInfo, EarlierClusterClaim, EvictionReason},
+    quic::join::Joiner,
+    simulated_network::partition::NetworkPartition,
+};
+
+/// Holds a [`EarlierClusterClaim`].
+const CLUSTER_CLAIM_FILE: &str = "second-cluster.toml";
+/// Holds the [`BootstrapInfo`].
+const BOOTSTRAP_FILE: &str = "founding.toml";
+/// Holds the reason why this directory was rejected as a clone. Without this file, a supervisor would keep
+/// restarting the clone until the original happens to be down.
+const CLONE_MARKER_FILE: &str = "refused-clone";
+const BATCH_ITEMS: usize = 1_024;
+const BATCH_BYTES: usize = 4 << 20;
+
+/// Persists the reason for an eviction for the next start, and returns the error to exit with.
+pub(super) fn record_eviction(dir: &Path, eviction: EvictionReason) -> ServeError {
+    match eviction {
+        EvictionReason::DuplicateNode(reason) => {
+            let file = dir.join(CLONE_MARKER_FILE);
+            match write_durably(&file, reason.as_bytes(), 0o600) {
+                Ok(()) => ServeError::DuplicateNode { reason, file },
+                Err(error) => ServeError::io(&file, error),
+            }
+        }
+        EvictionReason::SecondCluster(claim) => {
+            match write_toml(&dir.join(CLUSTER_CLAIM_FILE), &claim) {
+                Ok(()) if claim.rejoin_via.is_empty() => ServeError::SecondCluster(claim.witness),
+                Ok(()) => ServeError::MustRejoin,
+                Err(error) => error,
+            }
+        }
+    }
+}
+
+/// Fails if the data directory was once rejected as a clone.
+pub(super) fn fail_if_marked_as_clone(dir: &Path) -> Result<(), ServeError> {
+    let file = dir.join(CLONE_MARKER_FILE);
+    read_if_exists(&file)?.map_or(Ok(()), |reason| {
+        Err(ServeError::DuplicateNode { reason, file })
+    })
+}
+
+/// Reads the directory's [`BootstrapInfo`]. `at_ms` is set if the node is bootstrapping now, and is stored.
+pub(super) fn read_or_store_bootstrap_info(
+    dir: &Path,
+    at_ms: Option<u64>,
+) -> Result<BootstrapInfo, ServeError> {
+    let file = dir.join(BOOTSTRAP_FILE);
+    if at_ms.is_some() {
+        write_toml(
+            &file,
+            &BootstrapInfo {
+                at_ms,
+                keeps_cluster: false,
+            },
+        )?;
+    }
+    Ok(read_toml(&file)?.unwrap_or_default())
+}
+
+/// Resolves the [`EarlierClusterClaim`] that stopped the previous process, if any: keeps this cluster, rejoins the
+/// original one, or fails. Changes no data unless a member of the original cluster responds.
+pub(super) fn resolve_cluster_claim(
+    config: &NodeConfig,
+    engine: &mut DiskEngine,
+    joiner: &Joiner,
+    now_ms: u64,
+) -> Result<(), ServeError> {
+    let dir = &config.data_dir;
+    let file = dir.join(CLUSTER_CLAIM_FILE);
+    let Some(mut claim) = read_toml::<EarlierClusterClaim>(&file)? else {
+        return Ok(());
+    };
+    let is_undecided = claim.rejoin_via.is_empty();
+    let keeps_cluster = is_undecided && config.keep_cluster;
+    if !keeps_cluster {
+        if is_undecided && config.join.is_empty() {
+            return Err(ServeError::SecondCluster(claim.witness));
+        }
+        tracing::warn!(
+            witness = claim.witness,
+            "rejoining the original cluster; `quorate salvage` will list this node's writes"
+        );
+        for seed in &joiner.seed_addresses {
+            if !claim.rejoin_via.contains(seed) {
+                claim.rejoin_via.push(seed.clone());
+            }
+        }
+        let joiner = Joiner {
+            credentials: joiner.credentials.clone(),
+            me: joiner.me.clone(),
+            seed_addresses: claim.rejoin_via.clone(),
+            partition: NetworkPartition::from_config(config),
+        };
+        let join_response = joiner.join_with_check(true, |join_response| {
+            check_join_response(join_response, joiner.me.id, &claim)
+        })?;
+        // From here on, the second cluster can no longer be kept.
+        write_toml(&file, &claim)?;
+        // `Objects` is processed before `Chunks`, because moving a record needs its chunks.
+        for table in Table::ALL {
+            quarantine_table(dir, engine, table, now_ms)?;
+        }
+        adopt_join_response(config, engine, join_response)?;
+    }
+    write_toml(
+        &dir.join(BOOTSTRAP_FILE),
+        &BootstrapInfo {
+            at_ms: None,
+            keeps_cluster,
+        },
+    )?;
+    fs::remove_file(&file)
+        .and_then(|()| File::open(dir)?.sync_all())
+        .map_err(|error| ServeError::io(&file, error))
+}
+
+/// Checks that `join_response` can be adopted, lists this node, and does not come from the second cluster itself.
+fn check_join_response(
+    join_response: &JoinResponse,
+    me: NodeId,
+    claim: &EarlierClusterClaim,
+) -> Result<(), String> {
+    let config = Ring::from_bytes(&join_response.ring)
+        .and_then(|_| ClusterConfig::from_bytes(&join_response.config))
+        .map_err(|error| format!("the response is invalid: {error}"))?;
+    config.check_version().map_err(|error| error.to_string())?;
+    if config.member(me).is_none() {
+        return Err("its cluster does not list this node".to_owned());
+    }
+    let is_second = match (&claim.directory, config.member_data_dir_id(me)) {
+        (None, _) => config.voters.iter().all(|voter| voter.node == me),
+        (Some(own), Some(named)) if named != NodeUuid::ANY => named.to_string() == *own,
+        (Some(_), _) => config.retired_data_dir_count(None) == 0,
+    };
+    if is_second {
+        return Err(
+            "it is in this node's present cluster (to keep that, use --keep-cluster)".to_owned(),
+        );
+    }
+    Ok(())
+}
+
+fn read_if_exists(file: &Path) -> Result<Option<String>, ServeError> {
+    match fs::read_to_string(file) {
+        Ok(text) => Ok(Some(text)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(ServeError::io(file, error)),
+    }
+}
+
+fn read_toml<T: DeserializeOwned>(file: &Path) -> Result<Option<T>, ServeError> {
+    let parsed = read_if_exists(file)?
+        .map(|text| toml::from_str(&text))
+        .transpose();
+    parsed.map_err(|error| ServeError::io(file, io::Error::other(error)))
+}
+
+fn write_toml(file: &Path, value: &impl Serialize) -> Result<(), ServeError> {
+    toml::to_string(value)
+        .map_err(io::Error::other)
+        .and_then(|text| write_durably(file, text.as_bytes(), 0o600))
+        .map_err(|error| ServeError::io(file, error))
+}
+
+/// Moves the records of a table into the quarantine, and deletes its other rows.
+fn quarantine_table(
+    dir: &Path,
+    engine: &mut DiskEngine,
+    table: Table,
+    now_ms: u64,
+) -> Result<(), ServeError> {
+    let mut bounds = ScanBounds::new(successor(&[]), Bytes::new(), BATCH_ITEMS, BATCH_BYTES);
+    loop {
+        let page = engine.scan(table, &bounds);
+        let page = page.map_err(|error| ServeError::store_failure(dir, &error))?;
+        let mut writes = Vec::new();
+        for (key, value) in page.items {
+            bounds.start = successor(&key);
+            if table.holds_records() {
+                let why = QuarantineReason::BeforeRebuild;
+                writes.extend(stale_record_quarantine::move_record(
+                    why, now_ms, table, &key, &value,
+                ));
+            } else if table != Table::Meta || !key.starts_with(QUARANTINE_PREFIX) {
+                writes.push(Write::Delete { table, key });
+            }
+        }
+        engine
+            .commit(&writes, SyncMode::Now)
+            .map_err(|error| ServeError::store_failure(dir, &error))?;
+        if !page.more {
+            return Ok(());
+        }
+    }
+}

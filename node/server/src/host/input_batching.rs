@@ -1,0 +1,138 @@
+//! Passes inputs to the node in batches, and packs the resulting messages into frames.
+//!
+//! A *batch* consists of the inputs handled during one acquisition of the node's lock. Their messages to one
+//! peer share a frame, which the peer handles as a batch too. Their writes share a disk sync.
+//!
+//! The core handles each key separately, so batching does not affect a key's rules, limits or outcome.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use quorate_core::{
+    effect::node_io::ClockReading,
+    message::{
+        Message, Principal, TrafficClass,
+        batch::{self, FramePacker},
+    },
+};
+use quorate_gossip::Instant;
+use quorate_ring::NodeId;
+use quorate_wire::{Frame, Request};
+
+use super::{Host, HostState, OutgoingMessage, ResponseRecipient};
+use crate::{
+    net::codec::{ClientBatch, decode_messages},
+    observe::metrics::Op,
+};
+
+/// A batch has at most this many inputs, so that it holds the node's lock for about a millisecond.
+const INPUTS_MAX: usize = batch::MESSAGES_MAX;
+
+impl Host {
+    /// Lets `apply` pass each input to the node, in as few batches as possible.
+    pub(super) fn feed_node_in_batches<T>(
+        &self,
+        inputs: impl IntoIterator<Item = T>,
+        mut apply: impl FnMut(&mut HostState, ClockReading, T),
+    ) {
+        let mut inputs = inputs.into_iter().peekable();
+        while inputs.peek().is_some() {
+            self.drive_node(|inner, now| {
+                for input in inputs.by_ref().take(INPUTS_MAX) {
+                    apply(inner, now, input);
+                    self.process_outputs(inner);
+                }
+            });
+        }
+    }
+
+    /// Sends the messages and responses of one batch.
+    pub(super) fn send_outgoing(&self, outgoing: Vec<OutgoingMessage>, now: Instant) {
+        let mut packers = BTreeMap::new();
+        for outgoing in outgoing {
+            match outgoing {
+                OutgoingMessage::Message(link, TrafficClass::Data, message) => {
+                    let (_, packer) = packers
+                        .entry(Arc::as_ptr(&link))
+                        .or_insert_with(|| (link, FramePacker::default()));
+                    packer.push(message);
+                }
+                OutgoingMessage::Message(link, class, message) => {
+                    link.send(class, &message, &self.metrics);
+                }
+                OutgoingMessage::Response(request, response) => {
+                    self.deliver_response(request, response, now);
+                }
+                OutgoingMessage::Trace(timeline, names) => {
+                    if let Some(tracer) = &self.tracer {
+                        tracer.export(&timeline, names, self.clock);
+                    }
+                }
+            }
+        }
+        for (link, packer) in packers.into_values() {
+            for messages in packer.into_frames() {
+                link.send_frame(TrafficClass::Data, &messages, &self.metrics);
+            }
+        }
+    }
+
+    /// Passes the requests of one client to the node, in the order of their arrival.
+    pub(crate) fn on_client_requests(
+        &self,
+        requests: Vec<(u64, Request)>,
+        cancelled: &BTreeMap<u64, usize>,
+        batch: &Arc<ClientBatch>,
+        from: &Principal,
+    ) {
+        self.feed_node_in_batches(requests, |inner, now, (frame, request)| {
+            // A long poll must not pin the memory leases of the whole batch while it waits.
+            let batch = if let Request::Wait(_) | Request::Feed(_) = request {
+                Arc::new(ClientBatch {
+                    send_queue: batch.send_queue.clone(),
+                    leases: None,
+                })
+            } else {
+                batch.clone()
+            };
+            let (id, op) = (self.new_request_id(), Op::for_request(&request));
+            inner.start_request(
+                now,
+                id,
+                op,
+                ResponseRecipient::SendQueue { batch, frame },
+                from,
+                request,
+            );
+        });
+        if !cancelled.is_empty() {
+            self.drive_node(|inner, now| {
+                let cancel =
+                    |frame: &u64| inner.open_requests.cancel_frame(&batch.send_queue, *frame);
+                let ids: BTreeSet<_> = cancelled.keys().flat_map(cancel).collect();
+                self.metrics.cancels.inc_by(ids.len() as u64);
+                inner.node.handle_cancel(now, &ids);
+            });
+        }
+    }
+
+    /// Passes the messages of one peer to the node.
+    pub(crate) fn on_peer_messages(&self, frames: impl IntoIterator<Item = Frame>, from: NodeId) {
+        let mut messages = Vec::new();
+        for frame in frames {
+            let decoded = decode_messages(&frame, &self.metrics);
+            messages.reserve(decoded.len());
+            for message in decoded {
+                if let Message::Gossip(gossip) = &message {
+                    self.metrics.gossip.count_received(&gossip.kind);
+                }
+                messages.extend(self.consume_non_core_message(from, message));
+            }
+        }
+        self.feed_node_in_batches(messages, |inner, now, message| {
+            inner.node.handle_message(now, from, message);
+        });
+    }
+}

@@ -1,0 +1,49 @@
+//! Rechecks the permissions of a scoped user's pending request when grants change, and before responding.
+
+use quorate_core::{
+    cluster::authorization::{AccessRight, AccessTable, Resource},
+    message::Principal,
+};
+use quorate_wire::{ErrorBody, Request, Response};
+
+/// The state for rechecking a request that waits for a change, or whose response may name other buckets.
+pub(super) struct PermissionRecheck {
+    principal: Principal,
+    /// The bucket that the request waits on.
+    watched_bucket: Option<String>,
+}
+
+impl PermissionRecheck {
+    /// Returns `None` if the check at the request's start is enough.
+    pub(super) fn for_request(principal: &Principal, request: &Request) -> Option<Box<Self>> {
+        if !principal.scoped {
+            return None;
+        }
+        let waits = matches!(request, Request::Wait(_) | Request::Feed(_));
+        let watched_bucket = match AccessRight::required_for(request).resource {
+            Resource::Public => None,
+            Resource::Bucket(bucket) if waits => Some(bucket.to_owned()),
+            Resource::Bucket(_) | Resource::Channel(_) | Resource::Cluster => return None,
+        };
+        let principal = principal.clone();
+        Some(Box::new(Self {
+            principal,
+            watched_bucket,
+        }))
+    }
+
+    /// Removes the parts of the response that the user may not read.
+    pub(super) fn filter_response(&self, access: &AccessTable, response: &mut Response) {
+        access.hide_unreadable_buckets(&self.principal, response);
+    }
+
+    /// Returns an error if the user may no longer read the bucket that the request waits on.
+    pub(super) fn access_error(&self, access: &AccessTable) -> Option<ErrorBody> {
+        access
+            .authorize(
+                &self.principal,
+                AccessRight::read(self.watched_bucket.as_ref()?),
+            )
+            .err()
+    }
+}

@@ -1,0 +1,86 @@
+//! Relays broadcasts between the nodes' Redis front ends, bypassing the state machine.
+//!
+//! A broadcast is sent once to each reachable peer, without acknowledgement or retry.
+
+use std::{
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use quorate_core::message::{Message, TrafficClass};
+use quorate_ring::NodeId;
+
+use super::Host;
+use crate::net::peer_link::Link;
+
+/// How long a publisher waits for space in the send queue of a slow peer.
+const BACKPRESSURE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The function that takes the broadcasts of peers. A node without a Redis interface has none.
+pub(super) type BroadcastHandler = OnceLock<Box<dyn Fn(NodeId, Bytes) + Send + Sync>>;
+
+impl Host {
+    /// Registers `receive` for broadcasts from peers. It must not block. Later calls are ignored.
+    pub(crate) fn set_broadcast_handler(
+        &self,
+        receive: impl Fn(NodeId, Bytes) + Send + Sync + 'static,
+    ) {
+        self.broadcast_handler.get_or_init(|| Box::new(receive));
+    }
+
+    /// Consumes Redis broadcasts and load reports. Returns any other message, for the state machine.
+    pub(super) fn consume_non_core_message(
+        &self,
+        from: NodeId,
+        message: Message,
+    ) -> Option<Message> {
+        if let Message::Load(report) = &message {
+            self.record_load(from, report);
+            return None;
+        }
+        let Message::Redis { note: payload } = message else {
+            return Some(message);
+        };
+        if let Some(receive) = self.broadcast_handler.get() {
+            receive(from, payload);
+        }
+        None
+    }
+
+    /// Sends a small broadcast to all peers. It does not wait behind published messages.
+    pub(crate) fn broadcast(&self, payload: Bytes) {
+        let message = Message::Redis { note: payload };
+        for (_, link) in self.peer_links() {
+            link.send(TrafficClass::Data, &message, &self.metrics);
+        }
+    }
+
+    /// Sends a pub/sub message to all peers, in order. A slow peer applies backpressure to the publisher. A
+    /// peer that is unreachable, or whose queue stays full, misses messages until it has caught up.
+    pub(crate) async fn publish(&self, payload: Bytes) {
+        let message = Message::Redis { note: payload };
+        for (peer, link) in self.peer_links() {
+            let max_wait = || {
+                if self
+                    .lock_state()
+                    .node
+                    .view()
+                    .unreachable_members()
+                    .contains(&peer)
+                {
+                    return Duration::ZERO;
+                }
+                BACKPRESSURE_TIMEOUT
+            };
+            link.publish(&message, max_wait, &self.metrics).await;
+        }
+    }
+
+    pub(super) fn peer_links(&self) -> Vec<(NodeId, Arc<Link>)> {
+        let inner = self.lock_state();
+        let links = inner.links.iter();
+        let others = links.filter(|(_, link)| !link.has_peer_name(&self.name));
+        others.map(|(peer, link)| (*peer, link.clone())).collect()
+    }
+}

@@ -1,0 +1,83 @@
+//! Per-user quotas for requests and waiters, across all ports.
+//!
+//! The core limits only the totals. These quotas prevent a single user from exhausting those limits.
+
+use quorate_core::{
+    effect::node_io::{ClockReading, RequestId},
+    message::Principal,
+    model::limits::Limits,
+};
+use quorate_wire::{Limit, Request, Response};
+
+use super::{
+    HostState, OpenRequest, OutgoingMessage, ResponseRecipient,
+    permission_recheck::PermissionRecheck,
+};
+use crate::{
+    memory::{
+        pool::{FairSemaphore, Permit},
+        response_size_estimates::BucketEstimateIndex,
+    },
+    net::buffer_pools::overloaded_error,
+    observe::{audit::AuditEntry, metrics::Op},
+};
+
+/// Limits pending requests and waiters. Each holds a permit until its response.
+pub(super) struct RequestQuotas {
+    request_permits: FairSemaphore,
+    waiter_permits: FairSemaphore,
+}
+
+impl RequestQuotas {
+    pub(super) fn new(limits: &Limits) -> Self {
+        Self {
+            request_permits: FairSemaphore::with_hard_limit(limits.requests_max),
+            waiter_permits: FairSemaphore::with_hard_limit(limits.waiters_max),
+        }
+    }
+
+    fn admit(&self, user: &str, request: &Request) -> Result<Permit, Limit> {
+        if let Request::Wait(_) | Request::Feed(_) = request {
+            self.waiter_permits.try_acquire(user).ok_or(Limit::Waiters)
+        } else {
+            self.request_permits
+                .try_acquire(user)
+                .ok_or(Limit::RequestsInFlight)
+        }
+    }
+}
+
+impl HostState {
+    /// Passes a request to the node, and records the response's recipient. `op` is its label in metrics.
+    pub(super) fn start_request(
+        &mut self,
+        now: ClockReading,
+        id: u64,
+        op: Op,
+        recipient: ResponseRecipient,
+        from: &Principal,
+        request: Request,
+    ) {
+        let exists = |bucket: &str| self.node.view().bucket(bucket).is_some();
+        let open = OpenRequest {
+            recipient,
+            permit: self.quotas.admit(&from.name, &request),
+            op,
+            bucket: BucketEstimateIndex::for_request(&request),
+            bucket_metrics: self.bucket_labels.series_for(&request, exists),
+            started: now.mono,
+            audit: AuditEntry::begin_for_request(self.node.view().access_rules(), from, &request),
+            scope: PermissionRecheck::for_request(from, &request),
+        };
+        if let Err(limit) = open.permit {
+            let response = Response::Error(overloaded_error(limit));
+            self.node
+                .record_rejection(now, RequestId(id), from, &request, &response);
+            self.outgoing
+                .push(OutgoingMessage::Response(open, response));
+            return;
+        }
+        self.open_requests.insert(id, open);
+        self.node.handle_request(now, RequestId(id), from, request);
+    }
+}

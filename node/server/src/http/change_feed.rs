@@ -1,0 +1,309 @@
+//! The feed of a bucket: `/feed/BUCKET`, as pages or as server-sent events.
+
+use std::{convert::Infallible, fmt::Write as _, sync::Arc, time::Duration};
+
+use axum::{
+    Extension,
+    body::{Body, to_bytes},
+    extract::{Request, State},
+    http::{HeaderMap, HeaderValue, StatusCode, header},
+    response::{IntoResponse as _, Response},
+};
+use bytes::Bytes;
+use http_body_util::channel::{Channel, Sender};
+use quorate_client::Cursor;
+use quorate_wire::{ErrorBody, ErrorCode, FeedReply, FeedRequest, feed::WAIT_MS_MAX};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use super::{
+    access::access_ended_error,
+    error::HttpError,
+    event_stream::send,
+    headers::{EVENT_STREAM, set},
+    range_query::parse_optional,
+    read::{DEFAULT_PAGE_LIMIT, parse_cursor},
+    reject_unused_input,
+    shared_state::{HttpFrontend, HttpState},
+    url_params::{KeyPath, parse_query, parse_timeout_ms, parse_wait},
+};
+use crate::{
+    access::ConnectionHandle,
+    view::{self, data::ItemView},
+};
+
+/// Tells an `EventSource` to reconnect one second after its stream has ended.
+const SSE_RETRY_FIELD: &str = "retry: 1000\n\n";
+/// The id of a `resync` event. A client that reconnects with it gets a snapshot, whatever its URL says.
+const RESYNC_EVENT_ID: &str = "snapshot";
+/// The backoff of a stream after a transient failure to read a page.
+const RETRY_BACKOFF: Duration = Duration::from_millis(500);
+
+/// The parameters of a page. An empty one counts as missing, except `part`.
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct FeedParameters {
+    /// The cursor of the previous page.
+    cursor: String,
+    /// `now` to begin without a snapshot.
+    from: String,
+    /// This consumer's part of the keys, such as `1/4`.
+    part: Option<String>,
+    /// The maximum number of changes in the page: 100 by default, 1,000 at most.
+    #[schemars(with = "u32")]
+    limit: String,
+    /// How long to wait for a change; capped at 5 s.
+    wait: String,
+    /// How long the request may take, such as `250ms`; `5s` by default.
+    timeout: Option<String>,
+    /// The bearer token of a browser's `EventSource`, which cannot send headers.
+    token: Option<String>,
+}
+
+/// A page of changes.
+#[derive(Serialize, JsonSchema)]
+pub(super) struct FeedView<'a> {
+    changes: Vec<ItemView<'a>>,
+    cursor: String,
+    snapshot_ends: bool,
+    current: bool,
+    #[serde(rename = "silent")]
+    unresponsive: &'a [String],
+    /// Present if this node cannot read some key from a majority. Ask another node for the next page.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    stalled: bool,
+}
+
+pub(super) async fn handle_feed_request(
+    State(web): HttpState,
+    Extension(handle): Extension<Arc<ConnectionHandle>>,
+    request: Request,
+) -> Result<Response, HttpError> {
+    let params: FeedParameters = parse_query(request.uri())?;
+    let mut headers = request.headers().clone();
+    let is_stream = wants_event_stream(&request);
+    let token = params
+        .token
+        .as_ref()
+        .and_then(|token| HeaderValue::try_from(format!("Bearer {token}")).ok());
+    headers.extend(
+        token
+            .filter(|_| is_stream)
+            .map(|token| (header::AUTHORIZATION, token)),
+    );
+    let ended = web.authenticate_connection(&handle, &headers)?;
+    reject_unused_input::reject_inputs(
+        "a page of a feed",
+        &[("token", !is_stream && params.token.is_some())],
+    )?;
+    let target = KeyPath::from_uri(request.uri(), "/feed/")?;
+    if target.key.is_some() || !matches!(&params.from[..], "" | "now") {
+        return Err(HttpError::bad_request(
+            "a feed covers a whole bucket (/feed/BUCKET), and the only valid value of from is now",
+        ));
+    }
+    let last = headers
+        .get("last-event-id")
+        .and_then(|last| last.to_str().ok());
+    let wait_ms = u32::try_from(parse_wait(&params.wait)?.as_millis())
+        .map_or(WAIT_MS_MAX, |ms| ms.min(WAIT_MS_MAX));
+    let mut request = FeedRequest {
+        bucket: target.bucket,
+        cursor: match last {
+            Some(RESYNC_EVENT_ID) => Bytes::new(),
+            last => parse_cursor(last.unwrap_or(&params.cursor))?,
+        },
+        from_now: params.from == "now" && last != Some(RESYNC_EVENT_ID),
+        part: match params.part.as_deref() {
+            // Reject an accidentally empty `part`, which would select the keys of all consumers.
+            Some("") => {
+                return Err(HttpError::bad_request(
+                    "`part` is empty: give one such as 1/4, or leave it out",
+                ));
+            }
+            part => parse_optional("part", part.unwrap_or_default())?,
+        },
+        digests: Vec::new(),
+        limit: parse_optional("limit", &params.limit)?.unwrap_or(DEFAULT_PAGE_LIMIT),
+        wait_ms: if is_stream { 0 } else { wait_ms },
+        timeout_ms: parse_timeout_ms(params.timeout.as_deref())?.saturating_add(WAIT_MS_MAX),
+    };
+    let principal = web.principal(&headers)?;
+    let permit = (is_stream || wait_ms > 0)
+        .then(|| web.acquire_long_poll_permit(&principal))
+        .transpose()?;
+    let first = read_page(&web, &headers, &request).await;
+    if !is_stream {
+        let page = first?;
+        return Ok(web.json_response(
+            &principal,
+            &FeedView {
+                changes: page.changes.iter().map(ItemView::from_feed_item).collect(),
+                cursor: Cursor::from_bytes(page.cursor.clone()).to_text(),
+                snapshot_ends: page.snapshot_ends,
+                current: page.current,
+                unresponsive: &page.unresponsive,
+                stalled: page.stalled,
+            },
+        ));
+    }
+    // A browser never reconnects after a status other than 200, so use one only for permanent errors.
+    let first = match first {
+        Err(error) if !error.needs_feed_resync() && !error.is_transient() => return Err(error),
+        first => first,
+    };
+    request.wait_ms = WAIT_MS_MAX;
+    let (mut sender, body) = Channel::<Bytes, Infallible>::new(1);
+    web.clone().tasks.spawn(async move {
+        let sending = Box::pin(send_events(
+            &web,
+            &principal.name,
+            &headers,
+            &mut sender,
+            request,
+            first,
+        ));
+        let outcome = ended
+            .run_until_cancelled(web.stop.run_until_cancelled(sending))
+            .await;
+        if outcome.is_none() {
+            let text = format!("event: error\ndata: {}\n\n", access_ended_error().json());
+            send(&mut sender, text).await;
+        }
+        drop(permit);
+    });
+    // Close the connection after the stream, so that a load balancer can choose another node.
+    let headers = [
+        (header::CONTENT_TYPE, EVENT_STREAM),
+        (header::CONNECTION, "close"),
+    ];
+    Ok((headers, Body::new(body)).into_response())
+}
+
+/// Whether a request asks for a feed as server-sent events.
+pub(super) fn wants_event_stream(request: &Request) -> bool {
+    let wants_events = |accept: &HeaderValue| {
+        accept
+            .to_str()
+            .is_ok_and(|text| text.contains(EVENT_STREAM))
+    };
+    request.uri().path().starts_with("/feed/")
+        && request
+            .headers()
+            .get(header::ACCEPT)
+            .is_some_and(wants_events)
+}
+
+/// Converts a rejection into a stream that ends after one `error` event. An `EventSource` then reconnects,
+/// whereas any status other than 200 would close it permanently.
+pub(super) async fn error_as_event_stream(rejection: Response) -> Response {
+    let (mut head, body) = rejection.into_parts();
+    let error = to_bytes(body, usize::MAX).await.unwrap_or_default();
+    let error = String::from_utf8_lossy(&error);
+    head.status = StatusCode::OK;
+    head.headers.remove(header::CONTENT_LENGTH);
+    set(&mut head.headers, header::CONTENT_TYPE, EVENT_STREAM);
+    set(&mut head.headers, header::CONNECTION, "close");
+    Response::from_parts(
+        head,
+        Body::from(format!("{SSE_RETRY_FIELD}event: error\ndata: {error}\n\n")),
+    )
+}
+
+/// Reads a page. The token is checked before and after, because it may be revoked while the page waits.
+async fn read_page(
+    web: &HttpFrontend,
+    headers: &HeaderMap,
+    request: &FeedRequest,
+) -> Result<FeedReply, HttpError> {
+    let request = quorate_wire::Request::Feed(request.clone());
+    let principal = web.principal(headers)?;
+    let quorate_wire::Response::Feed(page) = web.send_request(request, &principal).await? else {
+        return Err(HttpError::unexpected_response());
+    };
+    web.principal(headers).map(|_| page)
+}
+
+/// Streams pages until the client disconnects or stops reading, buffering at most one. The stream ends if
+/// this node cannot reach a majority, so that the client reconnects to another node.
+async fn send_events(
+    web: &HttpFrontend,
+    user: &str,
+    headers: &HeaderMap,
+    sender: &mut Sender<Bytes, Infallible>,
+    mut request: FeedRequest,
+    mut next: Result<FeedReply, HttpError>,
+) -> Option<()> {
+    let mut text = SSE_RETRY_FIELD.to_owned();
+    let mut last_digests = Vec::new();
+    loop {
+        match next {
+            Ok(page) => {
+                if request.cursor.is_empty() && !request.from_now {
+                    text.push_str("event: snapshot\ndata: {}\n\n");
+                }
+                format_page_as_sse(&mut text, &page).ok()?;
+                if page.stalled {
+                    let message = "this node cannot read a key from a majority of its replicas; reconnect \
+                         to another node";
+                    next = Err(ErrorBody::new(ErrorCode::Unavailable, message).into());
+                    continue;
+                }
+                request.cursor = page.cursor;
+                if !page.digests.is_empty() {
+                    request.digests = std::mem::replace(&mut last_digests, page.digests);
+                    request.digests.extend(&last_digests);
+                }
+            }
+            Err(error) if error.needs_feed_resync() => {
+                write!(
+                    text,
+                    "event: resync\nid: {RESYNC_EVENT_ID}\ndata: {}\n\n",
+                    error.json()
+                )
+                .ok()?;
+                request.cursor = Bytes::new();
+                request.from_now = false;
+                request.digests.clear();
+                last_digests.clear();
+            }
+            Err(error)
+                if error.is_transient() && !error.is_unavailable() && !web.host.is_draining() =>
+            {
+                text.push_str(": waiting\n\n");
+                tokio::time::sleep(RETRY_BACKOFF).await;
+            }
+            Err(error) => {
+                write!(text, "event: error\ndata: {}\n\n", error.json()).ok()?;
+                return send(
+                    sender,
+                    web.host.buffers.charge_to_response_pool(user, text.into()),
+                )
+                .await;
+            }
+        }
+        send(
+            sender,
+            web.host
+                .buffers
+                .charge_to_response_pool(user, std::mem::take(&mut text).into()),
+        )
+        .await?;
+        next = read_page(web, headers, &request).await;
+    }
+}
+
+/// Formats a page as events. Only the last has an id, so an interrupted page is resent in full.
+fn format_page_as_sse(text: &mut String, page: &FeedReply) -> std::fmt::Result {
+    for change in &page.changes {
+        write!(
+            text,
+            "event: change\ndata: {}\n\n",
+            view::json_text(ItemView::from_feed_item(change))
+        )?;
+    }
+    let cursor = Cursor::from_bytes(page.cursor.clone()).to_text();
+    let data = json!({ "current": page.current, "snapshot_ends": page.snapshot_ends, "silent": page.unresponsive });
+    write!(text, "event: page\nid: {cursor}\ndata: {data}\n\n")
+}

@@ -1,0 +1,364 @@
+//! Validates the inputs of an HTTP write, and translates them into a request to the node.
+//!
+//! Single requests and batch operations both fill in a [`WriteSpec`], so they behave identically. To add a
+//! kind of write, add a variant to [`WriteKind`] and a row to [`WriteKind::properties`]. The node decides whether
+//! a bucket accepts the write.
+
+use bytes::Bytes;
+use quorate_client::{Context, OpId, raw};
+use quorate_core::{cluster::buckets::Bucket, message::Principal};
+use quorate_wire::{
+    Condition, ErrorBody, ErrorCode, GetRequest, Mode, Name, Request, Response, Sites, UpdateKind,
+    WriteBasis, WriteGuard, WriteRequest,
+};
+use schemars::JsonSchema;
+use serde::Deserialize;
+use tokio::time::Instant;
+
+use super::{error::invalid_argument, reject_unused_input, shared_state::HttpFrontend};
+use crate::view::text_formats::parse_duration;
+
+/// The kind of a write. `increment` adds `by` to a counter, or to a number in a strong bucket. `append`
+/// extends a value in a strong bucket. `add` adds the member `sort` to a set. `renew` sets a new `ttl`.
+/// `patch` applies a JSON merge patch to a document, or to an object in a strong bucket.
+#[derive(Clone, Copy, PartialEq, Eq, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum WriteKind {
+    Put,
+    Delete,
+    Increment,
+    Append,
+    Add,
+    Renew,
+    Patch,
+}
+
+/// What a kind of write sends to the node as its value.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum WritePayloadKind {
+    /// The client's value, and its content type.
+    TypedValue,
+    /// The client's value.
+    Value,
+    /// The number `by`.
+    Amount,
+    /// The empty value.
+    Empty,
+    /// No value, which deletes.
+    Tombstone,
+}
+
+/// How a kind of write is translated.
+pub(super) struct WriteKindProperties {
+    /// The start of the error message for an input that this kind of write does not accept.
+    error_prefix: &'static str,
+    update: UpdateKind,
+    pub(super) operand: WritePayloadKind,
+}
+
+impl WriteKind {
+    pub(super) const fn properties(self) -> WriteKindProperties {
+        let (error_prefix, update, operand) = match self {
+            Self::Put => ("a put", UpdateKind::Set, WritePayloadKind::TypedValue),
+            Self::Delete => ("a delete", UpdateKind::Set, WritePayloadKind::Tombstone),
+            Self::Increment => (
+                "an increment adds `by`, and",
+                UpdateKind::Increment,
+                WritePayloadKind::Amount,
+            ),
+            Self::Patch => ("a patch", UpdateKind::Patch, WritePayloadKind::Value),
+            Self::Append => ("an append", UpdateKind::Append, WritePayloadKind::Value),
+            Self::Add => (
+                "an add names its member in `sort`, and",
+                UpdateKind::Add,
+                WritePayloadKind::Empty,
+            ),
+            Self::Renew => ("a renewal", UpdateKind::Renew, WritePayloadKind::Empty),
+        };
+        WriteKindProperties {
+            error_prefix,
+            update,
+            operand,
+        }
+    }
+}
+
+impl WritePayloadKind {
+    /// True if the client supplies the bytes.
+    pub(super) const fn is_client_supplied(self) -> bool {
+        matches!(self, Self::TypedValue | Self::Value)
+    }
+}
+
+/// The client's expectation of the key's state. At most one field may be set, ignoring an empty context.
+#[derive(Default)]
+pub(super) struct Precondition<'a> {
+    /// The causal context; empty if the client's read found no key.
+    pub(super) context: Option<&'a str>,
+    pub(super) if_match: Option<&'a str>,
+    pub(super) if_absent: bool,
+    pub(super) if_version: Option<u64>,
+}
+
+impl Precondition<'_> {
+    /// Returns the decoded context, and the condition.
+    pub(super) fn parse(&self) -> Result<(Option<Bytes>, Condition), ErrorBody> {
+        let decode = |text| match Context::from_text(text) {
+            Ok(context) => Ok(Some(context.as_bytes().clone())),
+            Err(error) => Err(ErrorBody::new(ErrorCode::BadContext, error.to_string())),
+        };
+        let context = self.context.filter(|context| !context.is_empty());
+        match (context, self.if_match, self.if_absent, self.if_version) {
+            (None, None, false, _) => Ok((None, Condition::None)),
+            (Some(context), None, false, None) => Ok((decode(context)?, Condition::None)),
+            (None, Some(tag), false, None) => Ok((decode(tag)?, Condition::IfMatch)),
+            (None, None, true, None) => Ok((None, Condition::IfAbsent)),
+            _ => Err(invalid_argument(
+                "give only one of context (X-Quorate-Context), if_match (If-Match), if_absent \
+                 (If-None-Match) and if_version",
+            )),
+        }
+    }
+
+    const fn is_unconditional(&self) -> bool {
+        self.context.is_none() && !self.has_condition()
+    }
+
+    const fn has_condition(&self) -> bool {
+        self.if_match.is_some() || self.if_absent || self.if_version.is_some()
+    }
+}
+
+/// The unchecked inputs of a write. `WriteQuery` describes the options.
+pub(super) struct WriteSpec<'a> {
+    pub(super) kind: WriteKind,
+    pub(super) bucket: &'a str,
+    pub(super) name: Name,
+    pub(super) value: Option<Bytes>,
+    /// The name of the input that held the value, for errors.
+    pub(super) value_field_name: &'static str,
+    pub(super) content_type: Option<&'a str>,
+    pub(super) by: Option<i64>,
+    pub(super) ttl: Option<&'a str>,
+    /// True if `ttl` was copied from a read, so that a later renewal takes precedence.
+    pub(super) keeps_ttl: bool,
+    pub(super) precondition: Precondition<'a>,
+    pub(super) blind: bool,
+    /// The client's operation id. If `None`, the node assigns one.
+    pub(super) op_id: Option<&'a str>,
+    pub(super) retry: bool,
+    pub(super) w: Option<u8>,
+    pub(super) pw: Option<u8>,
+    pub(super) sites: Option<Sites>,
+    pub(super) sloppy: Option<bool>,
+    pub(super) timeout_ms: u32,
+}
+
+impl WriteSpec<'_> {
+    /// Validates the inputs, and builds the request. `find_bucket` looks up a bucket by name.
+    pub(super) fn into_request(
+        self,
+        find_bucket: impl FnOnce(&str) -> Option<Bucket>,
+    ) -> Result<NodeRequest, ErrorBody> {
+        self.reject_unused_inputs()?;
+        let shape = self.kind.properties();
+        let precondition = &self.precondition;
+        let (context, mut condition) = precondition.parse()?;
+        // In a strong bucket, a context acts as a condition, and the empty context requires the key to be
+        // absent. Otherwise, a caller that has lost its context would write unconditionally.
+        let has_empty_context = precondition.context == Some("") && !precondition.has_condition();
+        let bucket = has_empty_context
+            .then(|| find_bucket(self.bucket))
+            .flatten();
+        // Pin the bucket's id, because the bucket may be replaced while the request is queued.
+        let guard = bucket
+            .as_ref()
+            .map(|bucket| WriteGuard::BucketId(bucket.id.0));
+        if has_empty_context && bucket.is_none_or(|bucket| bucket.info.mode == Mode::Strong) {
+            condition = Condition::IfAbsent;
+        }
+        let op_id = self
+            .op_id
+            .map(str::parse::<OpId>)
+            .transpose()
+            .map_err(invalid_argument)?;
+        let ttl = self
+            .ttl
+            .map(parse_duration)
+            .transpose()
+            .map_err(invalid_argument)?;
+        let content_type = self.content_type.map(str::parse).transpose();
+        let write = WriteRequest {
+            bucket: self.bucket.to_owned(),
+            key: self.name.key,
+            sort: self.name.sort,
+            update: shape.update,
+            value: match shape.operand {
+                WritePayloadKind::TypedValue | WritePayloadKind::Value => self.value,
+                WritePayloadKind::Amount => Some(self.by.unwrap_or(1).to_string().into()),
+                WritePayloadKind::Empty => Some(Bytes::new()),
+                WritePayloadKind::Tombstone => None,
+            },
+            content_type: content_type.map_err(invalid_argument)?,
+            ttl_ms: ttl.map(|ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX)),
+            context,
+            condition,
+            if_version: precondition.if_version,
+            // A caller whose read found nothing must not replace a document that was written meanwhile.
+            blind: self.blind
+                || (matches!(self.kind, WriteKind::Put | WriteKind::Patch) && has_empty_context),
+            op_id: op_id.map_or_else(Bytes::new, |id| Bytes::copy_from_slice(id.as_bytes())),
+            // If the client chose the operation id, this may be a retry, so the node must check for an
+            // earlier attempt.
+            retry: self.op_id.is_some(),
+            resent: self.retry,
+            w: self.w,
+            pw: self.pw,
+            sites: self.sites,
+            sloppy: self.sloppy,
+            timeout_ms: self.timeout_ms,
+            basis: self.keeps_ttl.then_some(WriteBasis::CopiedExpiry),
+            guard,
+            ..WriteRequest::default()
+        };
+        let deletes = shape.operand == WritePayloadKind::Tombstone;
+        Ok(NodeRequest {
+            is_conditional: condition != Condition::None || precondition.if_version.is_some(),
+            needs_read: deletes && !self.blind && precondition.is_unconditional(),
+            request: if deletes {
+                Request::Delete(write)
+            } else {
+                Request::Put(write)
+            },
+        })
+    }
+
+    /// Rejects the inputs that this write would ignore.
+    fn reject_unused_inputs(&self) -> Result<(), ErrorBody> {
+        let WriteKindProperties {
+            error_prefix,
+            operand,
+            ..
+        } = self.kind.properties();
+        let inputs = [
+            (
+                self.value_field_name,
+                self.value.is_some() && !operand.is_client_supplied(),
+            ),
+            (
+                "content_type",
+                self.content_type.is_some() && operand != WritePayloadKind::TypedValue,
+            ),
+            (
+                "by",
+                self.by.is_some() && operand != WritePayloadKind::Amount,
+            ),
+            (
+                "blind",
+                self.blind && operand != WritePayloadKind::Tombstone,
+            ),
+            (
+                "ttl",
+                self.ttl.is_some() && operand == WritePayloadKind::Tombstone,
+            ),
+            (
+                "X-Quorate-Keep-Ttl",
+                self.keeps_ttl && self.kind != WriteKind::Put,
+            ),
+        ];
+        reject_unused_input::reject_inputs(error_prefix, &inputs)?;
+        if !self.precondition.is_unconditional() {
+            reject_unused_input::reject_inputs(
+                "a delete with a context or condition",
+                &[("blind", self.blind)],
+            )?;
+        }
+        if self.keeps_ttl && self.ttl.is_none() {
+            return Err(invalid_argument(
+                "X-Quorate-Keep-Ttl needs the remaining ttl that was read, or ttl=0 for no expiry",
+            ));
+        }
+        if self.retry && self.op_id.is_none() {
+            return Err(invalid_argument(
+                "retry needs the op_id (X-Quorate-Op-Id) of the first attempt",
+            ));
+        }
+        Ok(())
+    }
+}
+
+/// A checked request to the node.
+pub(super) struct NodeRequest {
+    pub(super) request: Request,
+    /// True if a conflict has the status 412.
+    pub(super) is_conditional: bool,
+    /// True for a delete without a context or condition, which must first read the key.
+    needs_read: bool,
+}
+
+impl NodeRequest {
+    pub(super) const fn from_get(get: GetRequest) -> Self {
+        Self {
+            request: Request::Get(get),
+            is_conditional: false,
+            needs_read: false,
+        }
+    }
+
+    /// Returns the request, after fetching the context if a delete needs one. On error, nothing was applied.
+    pub(super) async fn fetch_context_if_needed(
+        mut self,
+        web: &HttpFrontend,
+        principal: &Principal,
+    ) -> Result<Request, ErrorBody> {
+        if self.needs_read
+            && let Request::Delete(delete) = &mut self.request
+        {
+            // Boxed, so that a put does not hold the state of this read.
+            Box::pin(fetch_delete_context(web, principal, delete)).await?;
+        }
+        Ok(self.request)
+    }
+}
+
+/// Reads the key to obtain the delete's context. The time spent is deducted from the delete's timeout.
+async fn fetch_delete_context(
+    web: &HttpFrontend,
+    principal: &Principal,
+    delete: &mut WriteRequest,
+) -> Result<(), ErrorBody> {
+    let get = Request::Get(GetRequest {
+        bucket: delete.bucket.clone(),
+        key: delete.key.clone(),
+        sort: delete.sort.clone(),
+        sites: delete.sites,
+        timeout_ms: delete.timeout_ms,
+        ..GetRequest::default()
+    });
+    let bucket = web.host.find_bucket(&delete.bucket);
+    let began = Instant::now();
+    let seen = match web.host.reserve_memory_and_submit(get, principal).await {
+        Ok(Response::Got(seen)) => seen,
+        Ok(Response::Error(error)) => return Err(raw::with_delete_advice(error.into())),
+        Ok(_) | Err(_) => {
+            let message = "the node stopped before it had read the key";
+            return Err(ErrorBody::new(ErrorCode::Unavailable, message).not_applied());
+        }
+    };
+    let took_ms = u32::try_from(began.elapsed().as_millis()).unwrap_or(u32::MAX);
+    delete.timeout_ms = delete.timeout_ms.saturating_sub(took_ms).max(1);
+    // A `version` indicates a strong key, where a context would make the delete conditional.
+    if seen.version.is_some() {
+        delete.guard = bucket.map(|bucket| WriteGuard::BucketId(bucket.id.0));
+        return Ok(());
+    }
+    if !delete.op_id.is_empty() {
+        let message = "a delete with an operation id needs a context, because a retry could \
+             otherwise delete a newer value";
+        return Err(ErrorBody::new(ErrorCode::InvalidArgument, message)
+            .not_applied()
+            .with_advice("Read the key, and pass the same context to every attempt"));
+    }
+    delete.context = seen.context;
+    Ok(())
+}

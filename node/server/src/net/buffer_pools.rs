@@ -1,0 +1,206 @@
+//! The memory pools for requests, responses and messages in transit, shared by QUIC, HTTP and Redis.
+//!
+//! The size of a write is known before it arrives. The size of a response is not, so a request reserves an
+//! estimate before it starts. Requests wait while their pool is full, which is backpressure on their
+//! clients. If the estimate was much too low, the large responses are rejected. A write has been applied by
+//! then, so its response only loses its values.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use quorate_wire::{
+    ErrorBody, GetReply, Limit, Request, Response, WriteReply, frame::RESPONSE_BYTES_MAX,
+};
+use tokio::time::{Instant, timeout};
+
+use crate::{
+    memory::{
+        budget::MemoryBudget,
+        pool::{ByteLease, BytePool, FairSemaphore, SMALL_LEASE_BYTES},
+        response_size_estimates::{ResponseSizes, response_bytes},
+    },
+    observe::metrics::Metrics,
+};
+
+/// How long a request waits for memory before it is rejected. An HTTP read with a long timeout waits longer.
+pub(crate) const MEMORY_WAIT: Duration = Duration::from_secs(2);
+/// A response up to this size is never rejected: the rejection would save nothing.
+pub(crate) const TINY_RESPONSE_BYTES: usize = 1 << 10;
+
+/// The node's pools of memory for its connections.
+#[derive(Debug)]
+pub(crate) struct BufferPools {
+    pub(crate) budget: MemoryBudget,
+    pub(crate) requests: Arc<BytePool>,
+    pub(crate) responses: Arc<BytePool>,
+    pub(crate) peers: Arc<BytePool>,
+    pub(crate) pubsub_relay: Arc<BytePool>,
+    pub(crate) reads: Arc<BytePool>,
+    /// Permits for each QUIC client's streams beyond its first, because each may buffer a small frame.
+    pub(crate) stream_permits: FairSemaphore,
+    pub(crate) response_sizes: ResponseSizes,
+}
+
+impl BufferPools {
+    pub(crate) fn new(budget: MemoryBudget) -> Self {
+        Self {
+            budget,
+            requests: BytePool::new(budget.request_pool_bytes()),
+            responses: BytePool::new(budget.response_pool_bytes()),
+            peers: BytePool::new(budget.peer_queue_bytes()),
+            pubsub_relay: BytePool::new(budget.pubsub_relay_bytes()),
+            reads: BytePool::new(budget.disk_read_pool_bytes()),
+            stream_permits: FairSemaphore::new(budget.quic_connections_max()),
+            response_sizes: ResponseSizes::new(),
+        }
+    }
+
+    /// Calls [`shorten_response`] if `pool` is exhausted, or the response exceeds the connection's
+    /// `bytes_max`.
+    pub(crate) fn shorten_if_over_budget(
+        pool: &BytePool,
+        response: &mut Response,
+        bytes_max: usize,
+        count: impl FnOnce(Limit),
+    ) {
+        if bytes_max.min(RESPONSE_BYTES_MAX) < response_bytes(response) || pool.is_far_over_limit()
+        {
+            shorten_response(response, Limit::AnswerBytes, count);
+        }
+    }
+
+    /// Charges `data`, unless it is tiny, to the user's response pool until its last slice is dropped.
+    pub(crate) fn charge_to_response_pool(&self, user: &str, data: Bytes) -> Bytes {
+        if data.len() <= TINY_RESPONSE_BYTES {
+            return data;
+        }
+        self.responses
+            .user_share(user)
+            .reserve_without_waiting(data.len())
+            .attach_to_bytes(data)
+    }
+
+    /// Reserves the `expected` bytes for a get or query from HTTP or Redis, runs `submit`, and counts the
+    /// response. The request may spend a third of its timeout waiting, and at least [`MEMORY_WAIT`].
+    pub(crate) async fn read_with_reservation<E, F: Future<Output = Result<Response, E>>>(
+        &self,
+        user: &str,
+        mut request: Request,
+        expected: usize,
+        metrics: &Metrics,
+        submit: impl FnOnce(Request) -> F,
+    ) -> Result<Response, E> {
+        let pool = self.responses.user_share(user);
+        let timeout_ms = queueing_timeout_ms(&mut request);
+        let share_ms = timeout_ms.as_deref().map_or(0, |ms| ms / 3);
+        let wait = MEMORY_WAIT.max(Duration::from_millis(share_ms.into()));
+        let began = Instant::now();
+        let Some(_expected) = reserve_within(&pool, expected, wait).await else {
+            return Ok(Response::Error(reject_for_memory(
+                Limit::AnswerBytes,
+                metrics,
+            )));
+        };
+        if let Some(timeout_ms) = timeout_ms {
+            *timeout_ms -=
+                u32::try_from(began.elapsed().as_millis()).map_or(share_ms, |ms| ms.min(share_ms));
+        }
+        let response = submit(request).await?;
+        Ok(self.charge_response_memory(user, response, metrics))
+    }
+
+    /// Charges a response's values to the user's pool. Shortens the response if the pool is exhausted.
+    pub(crate) fn charge_response_memory(
+        &self,
+        user: &str,
+        mut response: Response,
+        metrics: &Metrics,
+    ) -> Response {
+        let pool = &self.responses.user_share(user);
+        Self::shorten_if_over_budget(pool, &mut response, usize::MAX, |limit| {
+            metrics.count_rejected(limit);
+        });
+        if let Response::Got(GetReply { siblings, .. })
+        | Response::Written(WriteReply { siblings, .. }) = &mut response
+        {
+            for sibling in siblings {
+                // The value's lease also covers the conflicts, which have the same lifetime.
+                let bytes = sibling.value_bytes();
+                if let Some(value) = sibling.value.take_if(|_| TINY_RESPONSE_BYTES < bytes) {
+                    sibling.value =
+                        Some(pool.reserve_without_waiting(bytes).attach_to_bytes(value));
+                }
+            }
+        }
+        response
+    }
+}
+
+/// Handles a response that exceeds `limit`, for all ports. A write keeps its outcome and omits its values. A
+/// read is rejected, and `count` is called. A tiny response stays as it is.
+pub(crate) fn shorten_response(response: &mut Response, limit: Limit, count: impl FnOnce(Limit)) {
+    if response_bytes(response) < TINY_RESPONSE_BYTES {
+        return;
+    }
+    if let Response::Written(written) = response {
+        return written.omit_values();
+    }
+    count(limit);
+    let mut error = overloaded_error(limit);
+    if limit == Limit::BatchAnswerBytes {
+        error = ErrorBody::overloaded(
+            limit,
+            format!("limit {limit} is reached: ask for this key in another batch"),
+        );
+    }
+    *response = Response::Error(error);
+}
+
+/// Reserves memory for one request. A small request never waits. `None` after `MEMORY_WAIT`.
+pub(crate) async fn reserve_with_timeout(pool: &Arc<BytePool>, bytes: usize) -> Option<ByteLease> {
+    reserve_within(pool, bytes, MEMORY_WAIT).await
+}
+
+async fn reserve_within(pool: &Arc<BytePool>, bytes: usize, wait: Duration) -> Option<ByteLease> {
+    if bytes <= SMALL_LEASE_BYTES && !pool.is_far_over_limit() {
+        return Some(pool.reserve_without_waiting(bytes));
+    }
+    timeout(wait, pool.reserve(bytes)).await.ok()
+}
+
+/// Returns the timeout of a request that may spend a part of it in a front end's queue.
+pub(crate) fn queueing_timeout_ms(request: &mut Request) -> Option<&mut u32> {
+    let timeout_ms = match request {
+        Request::Get(get) => &mut get.timeout_ms,
+        Request::Put(write) | Request::Delete(write) | Request::Restore(write) => {
+            &mut write.timeout_ms
+        }
+        Request::WriteBatch(batch) => &mut batch.timeout_ms,
+        Request::Keys(keys) => &mut keys.timeout_ms,
+        Request::Query(query) => &mut query.timeout_ms,
+        Request::Wait(wait) if wait.wait_ms == 0 => &mut wait.timeout_ms,
+        // The node queues waiters itself, and admin requests must work during an overload.
+        Request::Wait(_)
+        | Request::Feed(_)
+        | Request::Explain(_)
+        | Request::Bucket(_)
+        | Request::Ring
+        | Request::Status
+        | Request::Maintenance(_)
+        | Request::Access(_)
+        | Request::RingChange(_) => return None,
+    };
+    Some(timeout_ms)
+}
+
+/// Counts a request that is rejected for lack of memory, and returns its error.
+pub(crate) fn reject_for_memory(limit: Limit, metrics: &Metrics) -> ErrorBody {
+    metrics.count_rejected(limit);
+    overloaded_error(limit)
+}
+
+/// Returns the error for a request that a limit has rejected.
+pub(crate) fn overloaded_error(limit: Limit) -> ErrorBody {
+    let message = format!("limit {limit} is reached on this node");
+    ErrorBody::overloaded(limit, message).not_applied()
+}

@@ -1,0 +1,179 @@
+//! The replies of one connection on their way from its session to its writer, in the order of the commands.
+
+use std::sync::Arc;
+
+use quorate_redis::{
+    command::{ReplyCombiner, combine_replies},
+    key_queue::Replies,
+    resp::Reply,
+};
+use tokio::sync::{mpsc, oneshot, watch};
+
+use crate::memory::pool::ByteLease;
+
+/// The maximum number of commands of one connection that wait for their replies.
+const PIPELINE_MAX: usize = 256;
+
+/// The error that tells the caller to close the connection.
+pub(super) struct Disconnect;
+
+/// The replies to the commands of one submission, and their memory if it is counted.
+pub(super) type RepliesWithMemoryLease = (Replies, Option<ByteLease>);
+
+/// The reply to a command, or the channel on which it will arrive.
+pub(super) enum PendingReply {
+    Ready(Reply),
+    /// A complete reply, and its memory.
+    Leased(Reply, ByteLease),
+    /// The reply of a single-step command, and how to shape it if the command accepts several keys.
+    Single(
+        oneshot::Receiver<RepliesWithMemoryLease>,
+        Option<ReplyCombiner>,
+    ),
+    /// The replies of an `EXEC`.
+    Transaction(oneshot::Receiver<RepliesWithMemoryLease>),
+}
+
+/// Waits for the replies to the commands of one submission.
+pub(super) async fn await_replies(
+    receiver: oneshot::Receiver<RepliesWithMemoryLease>,
+) -> RepliesWithMemoryLease {
+    let gone = || Reply::Error("UNKNOWN the node is stopping".to_owned());
+    receiver.await.unwrap_or_else(|_| (Err(gone()), None))
+}
+
+/// Waits for the reply to a single Redis command that was queued for its key.
+pub(super) async fn await_single_reply(
+    receiver: oneshot::Receiver<RepliesWithMemoryLease>,
+) -> Reply {
+    into_single_reply(await_replies(receiver).await.0)
+}
+
+/// Returns the reply to a submission of one command.
+pub(super) fn into_single_reply(replies: Replies) -> Reply {
+    match replies {
+        Ok(replies) => replies
+            .and_then(|mut replies| replies.pop())
+            .unwrap_or(Reply::Nil),
+        Err(error) => error,
+    }
+}
+
+impl PendingReply {
+    /// Waits for the reply. Its memory counts until the caller drops the lease.
+    pub(super) async fn await_reply(self) -> (Reply, Option<ByteLease>) {
+        match self {
+            Self::Ready(reply) => (reply, None),
+            Self::Leased(reply, lease) => (reply, Some(lease)),
+            Self::Single(receiver, joined) => {
+                let (replies, lease) = await_replies(receiver).await;
+                match joined {
+                    Some(joined) => (
+                        combine_replies(vec![into_single_reply(replies)], joined, false),
+                        lease,
+                    ),
+                    None => (into_single_reply(replies), lease),
+                }
+            }
+            Self::Transaction(receiver) => match await_replies(receiver).await {
+                (Ok(replies), lease) => (replies.map_or(Reply::NilArray, Reply::Array), lease),
+                (Err(error), _) => (error, None),
+            },
+        }
+    }
+}
+
+/// The sending half of a connection's queue of replies, which its session holds.
+pub(super) struct Outbox {
+    sender: mpsc::Sender<(u8, PendingReply)>,
+    sent: u64,
+    completed: watch::Receiver<u64>,
+}
+
+/// The receiving half of an [`Outbox`], held by the connection's writer task.
+pub(super) struct OutboxReceiver {
+    /// Pending replies, each with its RESP version.
+    pub(super) replies: mpsc::Receiver<(u8, PendingReply)>,
+    /// The number of replies that have completed so far.
+    pub(super) completed: watch::Sender<u64>,
+}
+
+impl Outbox {
+    pub(super) fn new() -> (Self, OutboxReceiver) {
+        let (sender, replies) = mpsc::channel(PIPELINE_MAX);
+        let (counter, completed) = watch::channel(0);
+        let outgoing = OutboxReceiver {
+            replies,
+            completed: counter,
+        };
+        (
+            Self {
+                sender,
+                sent: 0,
+                completed,
+            },
+            outgoing,
+        )
+    }
+
+    /// Queues a reply behind those of all earlier commands.
+    pub(super) async fn send(
+        &mut self,
+        version: u8,
+        reply: PendingReply,
+    ) -> Result<(), Disconnect> {
+        self.sender
+            .send((version, reply))
+            .await
+            .map_err(|_| Disconnect)?;
+        self.sent += 1;
+        Ok(())
+    }
+
+    /// Returns how many replies were ever queued.
+    pub(super) const fn total_queued(&self) -> u64 {
+        self.sent
+    }
+
+    /// True if the first `count` replies are complete.
+    pub(super) fn has_completed_replies(&self, count: u64) -> bool {
+        count <= *self.completed.borrow()
+    }
+
+    /// Returns the number of replies that the writer has not taken yet.
+    pub(super) fn queue_len(&self) -> usize {
+        self.sender.max_capacity() - self.sender.capacity()
+    }
+
+    /// Waits until all earlier commands of this connection are done.
+    pub(super) async fn drain_pipeline(&mut self) -> Result<(), Disconnect> {
+        let sent = self.sent;
+        let settled = self.completed.wait_for(|completed| sent <= *completed);
+        settled.await.map(drop).map_err(|_| Disconnect)
+    }
+}
+
+/// Counts the blocked writes and blocking pops on a connection. While there are any, the connection reads
+/// ahead.
+#[derive(Clone, Default)]
+pub(super) struct StallCounter(Arc<watch::Sender<usize>>);
+
+/// Marks a connection as stalled until it is dropped.
+pub(super) struct StallGuard(StallCounter);
+
+impl StallCounter {
+    pub(super) fn begin_stall(&self) -> StallGuard {
+        self.0.send_modify(|count| *count += 1);
+        StallGuard(self.clone())
+    }
+
+    pub(super) fn watch_stall_count(&self) -> watch::Receiver<usize> {
+        self.0.subscribe()
+    }
+}
+
+impl Drop for StallGuard {
+    fn drop(&mut self) {
+        self.0.0.send_modify(|count| *count -= 1);
+    }
+}

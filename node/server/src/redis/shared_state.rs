@@ -1,0 +1,208 @@
+//! The state that all Redis connections share.
+
+use std::sync::{
+    Arc,
+    atomic::{AtomicU64, Ordering},
+};
+
+use quorate_redis::{key_queue::error_reply, resp::Reply};
+use quorate_wire::Limit;
+use tokio::{
+    sync::{Semaphore, watch},
+    time::sleep,
+};
+use tokio_util::{
+    sync::{CancellationToken, WaitForCancellationFutureOwned},
+    task::TaskTracker,
+};
+
+use super::{
+    blocking_pop_waiters::WaitQueues, caller_identity::RedisCaller, key_queues::KeyQueues,
+    pubsub_channels::Channels, readiness::Readiness, scan_cursors::ScanCursors, scripts::Scripts,
+    stats::Stats,
+};
+use crate::{
+    access::{Port, plaintext_policy::PlaintextPolicy},
+    config::{MultiKeyTransactionPolicy, PipelineOrdering, files::FrontendTls},
+    host::Host,
+    memory::pool::{ByteLease, BytePool, SMALL_LEASE_BYTES},
+    net::{
+        advertised_address::OwnAddress,
+        buffer_pools::{MEMORY_WAIT, reject_for_memory, reserve_with_timeout},
+    },
+};
+
+/// Key listings may use `1 / PAGE_POOL_DIVISOR` of the response pool.
+const KEY_LISTING_POOL_DIVISOR: usize = 8;
+
+/// The limit on concurrent single-key steps of all multi-key commands, beyond a few free ones per command.
+/// More would be no faster, and other clients' requests would time out behind them.
+const CONCURRENT_KEY_COMMANDS_MAX: usize = 512;
+
+/// The settings of the Redis interface.
+pub(crate) struct RedisSettings {
+    /// The TLS acceptor for Redis clients. A reload of the certificates replaces it.
+    pub(crate) tls: watch::Receiver<FrontendTls>,
+    /// The name of the bucket behind each Redis database.
+    pub(crate) buckets: Vec<String>,
+    pub(crate) seed: u64,
+    pub(crate) plaintext: PlaintextPolicy,
+    pub(crate) multi: MultiKeyTransactionPolicy,
+    pub(crate) pipeline: PipelineOrdering,
+    /// False if the node rejects all scripts.
+    pub(crate) scripts: bool,
+    pub(crate) address: OwnAddress,
+}
+
+/// The state that all Redis connections share: the handle of the node, and the limits.
+pub(crate) struct RedisFrontend {
+    pub(super) host: Arc<Host>,
+    pub(super) key_queues: Arc<KeyQueues>,
+    pub(super) channels: Arc<Channels>,
+    pub(super) tls: watch::Receiver<FrontendTls>,
+    pub(super) tasks: TaskTracker,
+    pub(super) stop: CancellationToken,
+    pub(super) cursors: ScanCursors,
+    pub(super) readiness: Arc<Readiness>,
+    pub(super) stats: Stats,
+    scripts: Option<Scripts>,
+    pub(super) wait_queues: WaitQueues,
+    /// The memory for the input of stalled connections.
+    pub(super) read_ahead_pool: Arc<BytePool>,
+    /// Permits for the concurrent steps of multi-key commands; see [`CONCURRENT_KEY_COMMANDS_MAX`].
+    pub(super) step_permits: Semaphore,
+    /// The memory for the pages of keys that listings are fetching.
+    pub(super) page_pool: Arc<BytePool>,
+    pub(super) plaintext: PlaintextPolicy,
+    pub(super) multi: MultiKeyTransactionPolicy,
+    pub(super) pipeline: PipelineOrdering,
+    /// `SLOWLOG` hides the requests that have ended up to this time, in Unix milliseconds.
+    pub(super) slowlog_reset_ms: AtomicU64,
+    last_session_id: AtomicU64,
+}
+
+impl RedisFrontend {
+    pub(crate) fn new(
+        host: Arc<Host>,
+        RedisSettings {
+            tls,
+            buckets,
+            seed,
+            plaintext,
+            multi,
+            pipeline,
+            scripts,
+            address,
+        }: RedisSettings,
+        tasks: TaskTracker,
+        stop: CancellationToken,
+    ) -> Self {
+        let counting = host.clone();
+        let on_limit = move |limit| counting.metrics.count_rejected(limit);
+        let readiness = Readiness::new(host.clone(), buckets.clone(), address, stop.clone());
+        Self {
+            channels: Arc::new(Channels::new(host.buffers.budget, on_limit)),
+            readiness: Arc::new(readiness),
+            stats: Stats::new(seed),
+            scripts: scripts.then(Scripts::new),
+            wait_queues: WaitQueues::new(),
+            read_ahead_pool: BytePool::new(host.buffers.budget.redis_pipeline_bytes()),
+            step_permits: Semaphore::new(CONCURRENT_KEY_COMMANDS_MAX),
+            page_pool: host.buffers.responses.sub_pool(KEY_LISTING_POOL_DIVISOR),
+            plaintext,
+            multi,
+            pipeline,
+            key_queues: Arc::new(KeyQueues::new(host.clone(), tasks.clone(), buckets, seed)),
+            host,
+            tls,
+            tasks,
+            stop,
+            cursors: ScanCursors::new(),
+            slowlog_reset_ms: AtomicU64::new(0),
+            last_session_id: AtomicU64::new(0),
+        }
+    }
+
+    /// Returns the compiled scripts, or an error if the node runs none.
+    pub(super) fn script_cache(&self) -> Result<&Scripts, Reply> {
+        let message =
+            "scripts are switched off by redis_scripts = false in node.toml; nothing was applied";
+        self.scripts.as_ref().ok_or_else(|| Reply::error(message))
+    }
+
+    /// The maximum bytes of pending commands, or of their estimated replies, on one connection.
+    pub(super) fn pipeline_bytes_max(&self) -> usize {
+        let budget = self.host.buffers.budget;
+        budget.client_receive_window(self.host.connections.authenticated_count(Port::Redis))
+    }
+
+    /// The maximum bytes of the reply to a command on many keys.
+    pub(super) fn reply_bytes_max(&self) -> usize {
+        self.host.buffers.responses.max() / 2
+    }
+
+    /// Call before growing a reply that is assembled from many requests. A large reply waits while the
+    /// response pool is full, and fails after a timeout.
+    pub(super) async fn await_reply_memory(
+        &self,
+        caller: &RedisCaller,
+        lease: &ByteLease,
+    ) -> Result<(), Reply> {
+        let responses = &self.host.buffers.responses.user_share(&caller.user);
+        if SMALL_LEASE_BYTES < lease.bytes() && responses.is_full() {
+            let reserved = reserve_with_timeout(responses, lease.bytes()).await;
+            reserved.ok_or_else(|| self.no_memory_error())?;
+        }
+        Ok(())
+    }
+
+    /// Completes on a likely memory deadlock: after a delay, the response pool is full and the caller `holds`
+    /// part of it. Commands that hold values while waiting for more block each other and all other requests,
+    /// so they must fail before those requests are rejected.
+    pub(super) async fn detect_memory_deadlock(
+        &self,
+        caller: &RedisCaller,
+        holds: impl Fn() -> bool,
+    ) {
+        loop {
+            sleep(MEMORY_WAIT / 4).await;
+            if self
+                .host
+                .buffers
+                .responses
+                .user_share(&caller.user)
+                .is_full()
+                && holds()
+            {
+                return;
+            }
+        }
+    }
+
+    /// Counts and returns the error for a reply that does not fit into memory.
+    pub(super) fn no_memory_error(&self) -> Reply {
+        error_reply(&reject_for_memory(Limit::AnswerBytes, &self.host.metrics))
+    }
+
+    /// Fails if a reply that is put together from many requests has become too large.
+    pub(super) fn check_reply_size(&self, bytes: usize) -> Result<(), Reply> {
+        if bytes <= self.reply_bytes_max() {
+            return Ok(());
+        }
+        self.host.metrics.count_rejected(Limit::AnswerBytes);
+        let most = self.reply_bytes_max() >> 20;
+        Err(Reply::error(&format!(
+            "the reply would exceed {most} MiB; ask for less at a time, or use SCAN"
+        )))
+    }
+
+    /// Completes when the connections that are open now have to close: the node stops, is drained, or
+    /// has lost its quorum. A connection makes this future once, so that it misses none of these.
+    pub(super) fn wait_for_close_signal(&self) -> WaitForCancellationFutureOwned {
+        self.readiness.closing_token().cancelled_owned()
+    }
+
+    pub(super) fn next_session_id(&self) -> u64 {
+        self.last_session_id.fetch_add(1, Ordering::Relaxed) + 1
+    }
+}

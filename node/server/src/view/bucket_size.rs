@@ -1,0 +1,156 @@
+//! The size of a bucket as JSON, worked out from the start of its listing and a sample of its values.
+//!
+//! A listing is ordered by token, which is a hash. Its beginning is therefore a random sample of the keys,
+//! and the last token indicates which fraction of all keys has been listed.
+
+use quorate_ring::Token;
+use quorate_wire::KeyItem;
+use schemars::JsonSchema;
+use serde::Serialize;
+
+/// The minimum number of listed keys from which the total is extrapolated.
+const ESTIMATE_KEYS_MIN: usize = 100;
+
+/// What a bucket holds, without replicas, deleted keys and expired values.
+#[derive(Debug, PartialEq, Eq, Serialize, JsonSchema)]
+pub(crate) struct SizeView {
+    /// The number of keys. In a sorted bucket, each is a collection.
+    keys: Amount,
+    /// The number of items in all collections. Equal to `keys` unless the bucket is sorted.
+    items: Amount,
+    /// The bytes of keys, sort keys and values, with all siblings, before compression.
+    bytes: Amount,
+}
+
+/// A count with its accuracy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+struct Amount {
+    /// The number.
+    value: u64,
+    accuracy: Accuracy,
+}
+
+/// `exact`: fully counted. `estimate`: extrapolated from a sample. `at_least`: a lower bound.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+enum Accuracy {
+    Exact,
+    Estimate,
+    AtLeast,
+}
+
+/// What has been read of a bucket.
+#[derive(Debug)]
+pub(crate) struct BucketSample<'a> {
+    /// The start of the listing.
+    pub(crate) listed: &'a [KeyItem],
+    /// The token of the last listed key. `None` if the listing is complete.
+    pub(crate) last_token: Option<Token>,
+    /// The sizes of some of the listed items.
+    pub(crate) sizes: &'a [usize],
+}
+
+impl SizeView {
+    pub(crate) fn new(sample: &BucketSample<'_>) -> Self {
+        let BucketSample {
+            listed,
+            last_token,
+            sizes,
+        } = *sample;
+        let collections: Vec<_> = listed.chunk_by(|a, b| a.key == b.key).collect();
+        let seen = [collections.len(), listed.len()].map(|count| count as u64);
+        // The last collection may be cut off, so an estimate uses only what lies before it.
+        let whole_items = listed.len() - collections.last().map_or(0, |last| last.len());
+        let is_representative =
+            collections.len() >= ESTIMATE_KEYS_MIN && whole_items > listed.len() / 2;
+        let ([keys, items], accuracy) = match last_token {
+            // An item without a digest has too many corrupt copies, and may not exist.
+            None if listed.iter().any(|item| item.digest.is_none()) => (seen, Accuracy::Estimate),
+            None => (seen, Accuracy::Exact),
+            Some(token) if is_representative => {
+                let all = |count: usize| extrapolate(count as u64, u64::MAX, token.get());
+                let keys = all(collections.len() - 1);
+                let items = all(whole_items);
+                ([keys.max(seen[0]), items.max(seen[1])], Accuracy::Estimate)
+            }
+            Some(_) => (seen, Accuracy::AtLeast),
+        };
+        let amount = |value, accuracy| Amount { value, accuracy };
+        let read = sizes.iter().sum::<usize>() as u64;
+        let bytes = if accuracy == Accuracy::AtLeast || sizes.len() as u64 == items {
+            amount(read, accuracy)
+        } else {
+            amount(
+                extrapolate(read, items, sizes.len() as u64),
+                Accuracy::Estimate,
+            )
+        };
+        Self {
+            keys: amount(keys, accuracy),
+            items: amount(items, accuracy),
+            bytes,
+        }
+    }
+}
+
+/// Returns `value * all / part`.
+fn extrapolate(value: u64, all: u64, part: u64) -> u64 {
+    let scaled = u128::from(value) * u128::from(all) / u128::from(part.max(1));
+    u64::try_from(scaled).unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Measures a bucket of equal collections, of which `listed` items are listed and two are read.
+    fn measure(keys: usize, items_each: usize, listed: usize) -> SizeView {
+        let token = |key: &[u8]| Token::for_key(7, "b", key);
+        let item = |number: usize| KeyItem {
+            key: (number / items_each).to_string().into(),
+            sort: number.to_string().into(),
+            digest: Some(0),
+            ..KeyItem::default()
+        };
+        let mut all: Vec<_> = (0..keys * items_each).map(item).collect();
+        all.sort_by_cached_key(|item| token(&item.key).get());
+        SizeView::new(&BucketSample {
+            listed: &all[..listed],
+            last_token: (listed < all.len()).then(|| token(&all[listed - 1].key)),
+            sizes: &[10, 30][..listed.min(2)],
+        })
+    }
+
+    fn parts(size: &SizeView) -> [(u64, Accuracy); 3] {
+        [size.keys, size.items, size.bytes].map(|amount| (amount.value, amount.accuracy))
+    }
+
+    #[test]
+    fn bucket_size_is_exact_only_if_fully_counted() {
+        use Accuracy::{Estimate, Exact};
+        assert_eq!(parts(&measure(0, 1, 0)), [(0, Exact); 3]);
+        assert_eq!(
+            parts(&measure(1, 2, 2)),
+            [(1, Exact), (2, Exact), (40, Exact)]
+        );
+        assert_eq!(
+            parts(&measure(5, 2, 10)),
+            [(5, Exact), (10, Exact), (200, Estimate)]
+        );
+    }
+
+    #[test]
+    fn partial_listing_estimates_size_within_ten_percent() {
+        let found = parts(&measure(30_000, 2, 5_000));
+        for ((value, accuracy), truth) in found.into_iter().zip([30_000, 60_000, 1_200_000]) {
+            assert_eq!(accuracy, Accuracy::Estimate);
+            assert!(value.abs_diff(truth) < truth / 10, "{value} for {truth}");
+        }
+    }
+
+    #[test]
+    fn few_large_collections_give_only_lower_bound() {
+        let expected = [2, 5_000, 40].map(|value| (value, Accuracy::AtLeast));
+        assert_eq!(parts(&measure(4, 3_000, 5_000)), expected);
+    }
+}

@@ -1,0 +1,185 @@
+//! Durations, sizes, times and bytes as text, and back.
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use bytesize::ByteSize;
+use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
+use quorate_wire::JobProgress;
+
+/// The maximum length of a duration's text. `humantime` may panic on texts that add up to exactly
+/// 2^64 seconds, and all of those are longer than this.
+const DURATION_CHARS_MAX: usize = 20;
+/// The end of the year 9999 in Unix milliseconds. RFC 3339 cannot express later times.
+const RFC3339_MS_MAX: u64 = 253_402_300_799_999;
+
+/// Parses a duration such as `250ms`, `5s`, `1h30m` or `7d`. A number without a unit is in seconds.
+///
+/// The result is a whole number of milliseconds that fits into a `u64`, as the protocol needs it.
+pub fn parse_duration(text: &str) -> Result<Duration, String> {
+    if text.len() > DURATION_CHARS_MAX {
+        return Err(format!("{text:?} is too long"));
+    }
+    let duration = match text.parse() {
+        Ok(seconds) => Duration::from_secs(seconds),
+        Err(_) => humantime::parse_duration(text)
+            .map_err(|_| format!("{text:?} is not a duration like 250ms, 5s, 2m, 1h or 7d"))?,
+    };
+    // Reject instead of rounding: a time to live rounded to 0 ms would mean that the value never expires.
+    match u64::try_from(duration.as_millis()) {
+        Ok(ms) if Duration::from_millis(ms) == duration => Ok(duration),
+        Ok(_) => Err(format!("{text:?} is not a whole number of milliseconds")),
+        Err(_) => Err(format!("{text:?} is too long")),
+    }
+}
+
+/// Parses a timeout: a duration above zero.
+pub fn parse_timeout(text: &str) -> Result<Duration, String> {
+    let timeout = parse_duration(text)?;
+    if timeout.is_zero() {
+        return Err("a timeout must be longer than zero, for example 5s".to_owned());
+    }
+    Ok(timeout)
+}
+
+/// Parses a size such as `100`, `64KiB` or `1MiB`.
+pub fn parse_size(text: &str) -> Result<u32, String> {
+    let size: ByteSize = text
+        .parse()
+        .map_err(|_| format!("{text:?} is not a size like 100, 64KiB or 1MiB"))?;
+    u32::try_from(size.as_u64()).map_err(|_| format!("{text:?} is too large"))
+}
+
+/// Formats a number of bytes with a binary unit, for example `1.5 GiB`.
+pub fn format_size(bytes: u64) -> String {
+    ByteSize(bytes).display().iec().to_string()
+}
+
+/// Formats seconds in their two largest units, for example `90d00h`. (humantime would print that as
+/// `2months 29days 2h 52m 48s`.)
+pub fn format_duration(seconds: u64) -> String {
+    match seconds {
+        0..60 => format!("{seconds}s"),
+        60..3_600 => format!("{}m{:02}s", seconds / 60, seconds % 60),
+        3_600..86_400 => format!("{}h{:02}m", seconds / 3_600, seconds % 3_600 / 60),
+        _ => format!("{}d{:02}h", seconds / 86_400, seconds % 86_400 / 3_600),
+    }
+}
+
+/// Formats the progress of a job, for example `40 %, 1.5 GiB, 20.0 MiB/s, about 1m55s left`.
+pub fn format_progress(job: JobProgress) -> String {
+    let done = format!("{} %, {}", job.millionths / 10_000, format_size(job.bytes));
+    match job.seconds_left {
+        Some(left) => format!(
+            "{done}, {}/s, about {} left",
+            format_size(job.bytes_per_second),
+            format_duration(left)
+        ),
+        None => done,
+    }
+}
+
+/// Formats Unix milliseconds as RFC 3339. Times after the year 9999 are shown as its end.
+pub fn rfc3339(unix_ms: u64) -> String {
+    let time = UNIX_EPOCH + Duration::from_millis(unix_ms.min(RFC3339_MS_MAX));
+    humantime::format_rfc3339_millis(time).to_string()
+}
+
+/// Encodes bytes in lowercase hex.
+pub fn hex(bytes: &[u8]) -> String {
+    HEXLOWER.encode(bytes)
+}
+
+/// Decodes hex of either case. Returns `None` if the text is invalid.
+pub fn unhex(text: &str) -> Option<Vec<u8>> {
+    HEXLOWER_PERMISSIVE.decode(text.as_bytes()).ok()
+}
+
+/// Formats a value on one line: as text if it is UTF-8, else as base64 with a prefix.
+pub fn format_value(bytes: &[u8]) -> String {
+    match std::str::from_utf8(bytes) {
+        Ok(text) if !text.chars().any(char::is_control) => text.to_owned(),
+        Ok(text) => text.escape_debug().to_string(),
+        Err(_) => format!("base64:{}", STANDARD.encode(bytes)),
+    }
+}
+
+/// Accepts `*`, or the origin of a web page as a browser sends it. Any other spelling would never match.
+pub fn parse_cors_origin(text: &str) -> Result<String, String> {
+    let is_plain = |part: &str| {
+        let is_good = |byte: u8| {
+            byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"-._:[]".contains(&byte)
+        };
+        !part.is_empty() && part.bytes().all(is_good)
+    };
+    let is_origin = text.split_once("://").is_some_and(|(scheme, host)| {
+        let port = host.rsplit_once(':').map(|(_, port)| port);
+        let is_default = matches!(
+            (scheme, port),
+            ("http", Some("80")) | ("https", Some("443"))
+        );
+        is_plain(scheme) && is_plain(host) && !is_default
+    });
+    if is_origin || text == "*" {
+        return Ok(text.to_owned());
+    }
+    Err(format!(
+        "{text:?} is not an origin such as \"https://shop.example\": use lower case, and leave out the \
+         path, the last slash, wildcards and a default port"
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn durations_and_sizes_parse_with_units() {
+        assert_eq!(parse_duration("250ms"), Ok(Duration::from_millis(250)));
+        assert_eq!(parse_duration("1h"), Ok(Duration::from_hours(1)));
+        assert_eq!(parse_duration("5"), Ok(Duration::from_secs(5)));
+        assert_eq!(parse_duration("1h30m"), Ok(Duration::from_mins(90)));
+        assert_eq!(parse_duration("7d"), Ok(Duration::from_hours(7 * 24)));
+        let overflows = ["18446744073709551615", "18446744073709551615s1000ms"];
+        for bad in ["soon", "5x", "", "-1s", "500us"]
+            .into_iter()
+            .chain(overflows)
+        {
+            assert!(parse_duration(bad).is_err(), "{bad}");
+        }
+        assert!(parse_timeout("0s").is_err());
+        assert_eq!(parse_size("1MiB"), Ok(1 << 20));
+        assert_eq!(["100", "100B"].map(parse_size), [Ok(100), Ok(100)]);
+        assert!(parse_size("9999MiB").is_err());
+    }
+
+    #[test]
+    fn sizes_and_durations_format_compactly() {
+        let sizes = [0, 1023, 1024, 65536 << 10, (1 << 30) + (1 << 29), u64::MAX];
+        let expected = [
+            "0 B", "1023 B", "1.0 KiB", "64.0 MiB", "1.5 GiB", "16.0 EiB",
+        ];
+        assert_eq!(sizes.map(format_size), expected);
+        let times = [59, 61, 3_660, 90_000];
+        assert_eq!(
+            times.map(format_duration),
+            ["59s", "1m01s", "1h01m", "1d01h"]
+        );
+    }
+
+    #[test]
+    fn rfc3339_handles_epoch_leap_day_and_overflow() {
+        assert_eq!(rfc3339(0), "1970-01-01T00:00:00.000Z");
+        assert_eq!(rfc3339(951_782_400_000), "2000-02-29T00:00:00.000Z");
+        assert_eq!(rfc3339(1_767_225_599_999), "2025-12-31T23:59:59.999Z");
+        assert_eq!(rfc3339(u64::MAX), "9999-12-31T23:59:59.999Z");
+    }
+
+    #[test]
+    fn unhex_rejects_odd_length_and_invalid_digits() {
+        assert_eq!(unhex("00fF"), Some(vec![0, 255]));
+        assert_eq!(unhex("0"), None);
+        assert_eq!(unhex("zz"), None);
+        assert_eq!(unhex("é"), None);
+    }
+}

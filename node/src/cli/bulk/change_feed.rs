@@ -1,0 +1,169 @@
+//! `quorate feed`: prints a bucket, and then its changes.
+
+use std::{
+    fs,
+    io::{ErrorKind, Write as _},
+    path::{Path, PathBuf},
+    time::{Duration, Instant},
+};
+
+use quorate_client::{Client, Cursor, Retry, raw};
+use quorate_wire::{ErrorCode, FeedPart, FeedReply, Name};
+use serde_json::value::RawValue;
+
+use super::record::BulkRecord;
+use crate::cli::{
+    failure::Failure,
+    terminal::{
+        output::{Out, print_note},
+        watch::WaitReasonPrinter,
+    },
+};
+
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
+/// How long `--until-current` waits for a stalled feed, unless `--timeout` is given.
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Print every key of a bucket, and then each key that changes, as lines of an export. A line without
+/// siblings is a deleted key. Exit code 6 means that changes may be missing: delete the cursor file, and
+/// begin again.
+#[derive(Debug, clap::Args)]
+pub(crate) struct FeedArgs {
+    /// A bucket whose change feed is enabled, for example with `bucket set BUCKET --feed 24h`.
+    bucket: String,
+    /// Resume from the cursor in this file, if it exists, and save the cursor there after each
+    /// page.
+    #[arg(long)]
+    cursor_file: Option<PathBuf>,
+    /// If there is no saved cursor, skip the initial snapshot and print only new changes.
+    #[arg(long)]
+    from_now: bool,
+    /// Read only one shard of the feed: 1/4 is the first of four equal shards. To split an existing
+    /// consumer, give each shard a copy of its cursor file.
+    #[arg(long)]
+    part: Option<FeedPart>,
+    /// Exit after printing all writes that a majority of replicas has acknowledged. Fails if a
+    /// majority of some key's replicas is unreachable for --timeout (30 seconds by default).
+    #[arg(long)]
+    until_current: bool,
+}
+
+impl FeedArgs {
+    /// Prints the feed, retrying while nodes are down, and fails after `timeout` without progress. Without a
+    /// timeout or `--until-current`, retries indefinitely.
+    pub(crate) async fn run(
+        &self,
+        client: &Client,
+        timeout: Option<Duration>,
+        out: &mut Out,
+    ) -> Result<u8, Failure> {
+        if out.is_captured() && !self.until_current {
+            return Err(Failure::usage("in the shell, a feed needs --until-current"));
+        }
+        let mut feed = client
+            .feed(&self.bucket)
+            .cursor(self.saved_cursor()?.as_ref());
+        if self.from_now {
+            feed = feed.from_now();
+        }
+        if let Some(FeedPart { number, of }) = self.part {
+            feed = feed.part(number, of);
+        }
+        if self.until_current {
+            feed = feed.wait(Duration::ZERO);
+        }
+        let timeout = timeout.or_else(|| self.until_current.then_some(STALL_TIMEOUT));
+        let mut progressed = Instant::now();
+        let mut notes = WaitReasonPrinter::default();
+        out.begin_item_stream();
+        loop {
+            let reason = match raw::feed(&mut feed).await {
+                Ok(page) => {
+                    let current = page.current;
+                    let stall = page.stalled.then(|| stall_reason(&page));
+                    self.print_page_and_save_cursor(page, out)?;
+                    if current && self.until_current {
+                        return Ok(0);
+                    }
+                    stall
+                }
+                Err(error) if error.retry() == Retry::AfterPause => {
+                    tokio::time::sleep(RETRY_PAUSE).await;
+                    Some(error.to_string())
+                }
+                Err(error) => return Err(error.into()),
+            };
+            match reason {
+                None => progressed = Instant::now(),
+                Some(reason) if timeout.is_some_and(|timeout| progressed.elapsed() >= timeout) => {
+                    return Err(Failure::new(
+                        ErrorCode::Unavailable,
+                        format!(
+                            "the feed is not current, so the output may be missing changes. Check \
+                             `quorate cluster status`, and run this command again. Cause: \
+                             {reason}"
+                        ),
+                    ));
+                }
+                Some(reason) if progressed.elapsed() > 4 * RETRY_PAUSE => {
+                    notes.print_wait_reason(&[reason])
+                }
+                Some(_) => {}
+            }
+        }
+    }
+
+    fn saved_cursor(&self) -> Result<Option<Cursor>, Failure> {
+        let Some(path) = &self.cursor_file else {
+            return Ok(None);
+        };
+        let bad =
+            |why: &dyn std::fmt::Display| Failure::usage(format!("{}: {why}", path.display()));
+        match fs::read_to_string(path) {
+            Ok(text) if text.trim().is_empty() => Ok(None),
+            Ok(text) => Cursor::from_text(text.trim())
+                .map(Some)
+                .map_err(|error| bad(&error)),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(bad(&error)),
+        }
+    }
+
+    /// Prints a page and then saves its cursor, so that a crash cannot skip changes.
+    fn print_page_and_save_cursor(&self, page: FeedReply, out: &mut Out) -> Result<(), Failure> {
+        for change in page.changes {
+            let line =
+                BulkRecord::new(Name::new(change.key, change.sort), change.siblings).to_line();
+            out.print_raw_item(&line, || serde_json::from_slice::<&RawValue>(&line).ok())?;
+        }
+        out.flush()?;
+        if page.snapshot_ends && !self.until_current {
+            print_note("the snapshot has ended; changes follow");
+        }
+        let cursor = Cursor::from_bytes(page.cursor).to_text();
+        let saved = self.cursor_file.as_ref().map(|path| {
+            save_cursor(path, &cursor)
+                .map_err(|error| Failure::usage(format!("{}: {error}", path.display())))
+        });
+        saved.unwrap_or(Ok(()))
+    }
+}
+
+fn stall_reason(page: &FeedReply) -> String {
+    let reason = "at least one key cannot be read from a majority of its replicas";
+    match &page.unresponsive[..] {
+        [] => reason.to_owned(),
+        nodes => format!("{reason} (no response from {})", nodes.join(", ")),
+    }
+}
+
+/// Replaces the file atomically, so that a crash leaves either the old or the new cursor.
+fn save_cursor(path: &Path, cursor: &str) -> std::io::Result<()> {
+    let folder = path
+        .parent()
+        .filter(|folder| !folder.as_os_str().is_empty());
+    let mut file = tempfile::NamedTempFile::new_in(folder.unwrap_or_else(|| Path::new(".")))?;
+    writeln!(file, "{cursor}")?;
+    file.as_file().sync_data()?;
+    file.persist(path).map(drop).map_err(|error| error.error)
+}

@@ -1,0 +1,408 @@
+//! `ring stage`, `plan`, `commit`, `unstage`, `abort`, `transfers` and `wait`.
+//!
+//! The output of each command suggests the command that usually comes next.
+
+use std::{
+    io::{self, IsTerminal as _},
+    time::{Duration, Instant},
+};
+
+use quorate_client::{Client, raw};
+use quorate_ring::SiteCounts;
+use quorate_server::view::{
+    health::{is_ring_change_complete, ring_change_delay_reason, ring_change_stall_reasons},
+    ring::{PlanView, TransfersView, ppm_to_fraction},
+    text_formats::{format_progress, format_size},
+};
+use quorate_wire::{Limit, RingPlan, RingRequest, RingStatus, StagedChange};
+use serde_json::{Value, json};
+
+use crate::cli::{
+    failure::Failure,
+    help_examples::examples,
+    terminal::{
+        output::{Out, OutputFormat, print_note},
+        table::{
+            Column::{Left, LeftIfUsed, Right},
+            table,
+        },
+        watch::{RedrawingScreen, WaitReasonPrinter},
+    },
+};
+
+/// The interval between queries for the progress of a running ring change.
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
+/// How long `ring wait` waits without `--timeout`.
+const DEFAULT_TIMEOUT: Duration = Duration::from_mins(10);
+
+/// Stage a change of the ring.
+#[derive(Clone, Debug, clap::Subcommand)]
+pub(crate) enum StageCommand {
+    /// Add nodes to the ring, so that they own partitions. They must have joined the cluster
+    /// already.
+    #[command(after_help = examples(&["ring stage join n4 n5", "ring stage join n4 --zone b --weight 2"]))]
+    Join {
+        /// The node names shown by `cluster status`. If one node cannot be staged, none is.
+        #[arg(required = true, value_name = "NODE")]
+        nodes: Vec<String>,
+        /// Put the nodes in this zone, overriding their own configuration.
+        #[arg(long)]
+        zone: Option<String>,
+        /// Give the nodes this weight, overriding their own configuration.
+        #[arg(long)]
+        weight: Option<u32>,
+    },
+    /// Decommission a node: move its data to the other nodes and remove it from the ring.
+    #[command(after_help = examples(&["ring stage leave n3"]))]
+    Leave {
+        /// The node's name.
+        node: String,
+    },
+    /// Remove a dead node that will not come back.
+    #[command(after_help = examples(&["ring stage remove n3 --dead"]))]
+    Remove {
+        /// The node's name.
+        node: String,
+        /// Confirm that the node is permanently lost, along with any data that no other node has.
+        #[arg(long, required = true)]
+        dead: bool,
+    },
+    /// Replace a live ring member with a new node. For a dead member, stage remove and join
+    /// instead.
+    #[command(after_help = examples(&["ring stage replace n3 n4"]))]
+    Replace {
+        /// The name of the member to replace.
+        old: String,
+        /// The name of the new node, which must have joined the cluster but not the ring.
+        new: String,
+    },
+    /// Change a node's share of the data.
+    #[command(after_help = examples(&["ring stage weight n1 2"]))]
+    Weight {
+        /// The node's name.
+        node: String,
+        /// The node's share of the data, relative to the other nodes.
+        weight: u32,
+    },
+    /// Change the zone of a node.
+    #[command(after_help = examples(&["ring stage zone n2 b"]))]
+    Zone {
+        /// The node's name.
+        node: String,
+        /// The node's new zone.
+        zone: String,
+    },
+    /// Create or change a placement: the number of replicas in each site. A change affects all
+    /// buckets that use the placement.
+    #[command(after_help = examples(&["ring stage placement world eu=3,us=3"]))]
+    Placement {
+        /// The placement's name, for bucket create --placement.
+        name: String,
+        /// The number of replicas in each site, such as eu=3,us=3. Clients in unlisted sites are
+        /// served by the first site.
+        #[arg(value_name = "SITE=N[,SITE=N]")]
+        counts: SiteCounts,
+    },
+    /// Double or halve the number of partitions.
+    #[command(after_help = examples(&["ring stage resize 128"]))]
+    Resize {
+        /// The new number of partitions: a power of two, 8 to 65,536.
+        partitions: u32,
+    },
+}
+
+impl StageCommand {
+    fn to_staged_change(&self) -> StagedChange {
+        match self.clone() {
+            Self::Join {
+                nodes,
+                zone,
+                weight,
+            } => StagedChange::Join {
+                nodes,
+                zone,
+                weight,
+            },
+            Self::Leave { node } => StagedChange::Leave { node },
+            Self::Remove { node, .. } => StagedChange::Remove { node },
+            Self::Replace { old, new } => StagedChange::Replace { old, new },
+            Self::Weight { node, weight } => StagedChange::Weight { node, weight },
+            Self::Zone { node, zone } => StagedChange::Zone { node, zone },
+            Self::Placement { name, counts } => StagedChange::Placement { name, counts },
+            Self::Resize { partitions } => StagedChange::Resize { partitions },
+        }
+    }
+
+    pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
+        let status = client.admin().stage(self.to_staged_change()).await?;
+        if let Self::Remove { node, .. } = self
+            && status.forgotten
+        {
+            // The node never entered the ring, so it was removed immediately and nothing is staged.
+            let mut json = state_json(&status);
+            json["forgotten"] = json!(node);
+            return out.print(json, || vec![status.note.clone()]);
+        }
+        out.print(state_json(&status), || staged_lines(&status))
+    }
+}
+
+/// Lists the staged changes, and the commands that come next.
+pub(super) fn staged_lines(status: &RingStatus) -> Vec<String> {
+    let mut lines = vec!["staged".to_owned()];
+    lines.extend(status.staged.iter().map(|change| format!("  {change}")));
+    lines.push("next   quorate ring plan        discard   quorate ring unstage".to_owned());
+    lines
+}
+
+fn state_json(status: &RingStatus) -> Value {
+    json!({ "epoch": status.epoch, "state": status.state, "staged": status.staged })
+}
+
+fn state_line(status: &RingStatus) -> String {
+    format!("ring {} {}   {}", status.epoch, status.state, status.note)
+}
+
+/// Runs `ring plan`.
+pub(crate) async fn show_plan(client: &Client, out: &mut Out) -> Result<(), Failure> {
+    let plan = client.admin().plan().await?;
+    out.print(PlanView::new(&plan), || plan_lines(&plan))
+}
+
+fn plan_lines(plan: &RingPlan) -> Vec<String> {
+    let staged = plan.staged.join(", ");
+    let digest = &plan.digest;
+    let epoch = plan.epoch;
+    let mut lines = vec![format!(
+        "plan {digest} on ring {epoch}   (staged: {staged})"
+    )];
+    let columns = [
+        Left("NODE"),
+        LeftIfUsed("SITE"),
+        Left("ZONE"),
+        Right("NOW"),
+        Right("AFTER"),
+        Right("IN"),
+        Right("OUT"),
+    ];
+    let rows = plan.nodes.iter().map(|node| {
+        [
+            node.name.clone(),
+            node.site.clone(),
+            node.zone.clone(),
+            node.before.to_string(),
+            node.after.to_string(),
+            node.moves_in.to_string(),
+            node.moves_out.to_string(),
+        ]
+    });
+    lines.extend(table(columns, rows));
+    let bytes: u64 = plan.moves.iter().map(|step| step.bytes).sum();
+    lines.push(format!(
+        "{} replicas move, about {}; {:.1}% of all replicas (the minimum possible is {:.1}%)",
+        plan.moves.len(),
+        format_size(bytes),
+        ppm_to_fraction(plan.moved_share_ppm) * 100.0,
+        ppm_to_fraction(plan.minimum_share_ppm) * 100.0,
+    ));
+    lines.push(format!(
+        "fullest node: {:.2} times the mean (was {:.2})",
+        ppm_to_fraction(plan.balance_after_ppm),
+        ppm_to_fraction(plan.balance_before_ppm),
+    ));
+    lines.extend(plan.quorums.iter().cloned());
+    lines.extend(plan.site_losses.iter().cloned());
+    lines.extend(plan.warnings.iter().map(|text| format!("warning  {text}")));
+    lines.push(format!(
+        "apply    {}          discard   quorate ring unstage",
+        plan.commit
+    ));
+    lines
+}
+
+/// How long `ring commit` retries while a node that has just started has not reported its state yet.
+const COMMIT_RETRY_FOR: Duration = Duration::from_secs(15);
+
+/// Apply the plan with this digest.
+#[derive(Debug, clap::Args)]
+pub(crate) struct CommitArgs {
+    /// Apply the plan even though a majority of the members is permanently lost; requires the
+    /// cluster's name. Make sure that the missing members are stopped. If they are still running
+    /// behind a network partition, two clients can hold the same lock.
+    #[arg(long)]
+    force: bool,
+    /// The digest printed by `ring plan`; with --force, the cluster's name followed by the digest.
+    #[arg(required = true, num_args = 1..=2)]
+    words: Vec<String>,
+}
+
+impl CommitArgs {
+    pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
+        let (force, digest) = match (self.force, &self.words[..]) {
+            (true, [cluster, digest]) => (Some(cluster.clone()), digest.clone()),
+            (false, [digest]) => (None, digest.clone()),
+            _ => {
+                let usage = "usage: quorate ring commit DIGEST, or quorate ring commit --force \
+                    CLUSTER-NAME DIGEST";
+                return Err(Failure::usage(usage));
+            }
+        };
+        let request = RingRequest::Commit { digest, force };
+        let began = Instant::now();
+        let status = loop {
+            match raw::change_ring(client, request.clone()).await {
+                Err(error)
+                    if error.limit() == Some(Limit::NotEmpty)
+                        && began.elapsed() < COMMIT_RETRY_FOR =>
+                {
+                    tokio::time::sleep(COMMIT_RETRY_FOR / 150).await;
+                }
+                status => break status?,
+            }
+        };
+        out.print(state_json(&status), || {
+            let next = "watch    quorate ring transfers --watch      stop      quorate ring abort";
+            [
+                vec![state_line(&status)],
+                ring_change_stall_reasons(&status),
+                vec![next.to_owned()],
+            ]
+            .concat()
+        })
+    }
+}
+
+/// Runs `ring unstage` or `ring abort`.
+pub(crate) async fn unstage_or_abort(
+    client: &Client,
+    request: RingRequest,
+    out: &mut Out,
+) -> Result<(), Failure> {
+    let status = raw::change_ring(client, request).await?;
+    out.print(state_json(&status), || vec![state_line(&status)])
+}
+
+fn transfers_lines(status: &RingStatus) -> Vec<String> {
+    let columns = [
+        Left("NODE"),
+        Left("STATE"),
+        Left("STEP"),
+        Right("TRANSFERS"),
+        Right("BYTES"),
+        Left("CLEANUP"),
+        LeftIfUsed("PROGRESS"),
+    ];
+    let rows = status.transfers.iter().map(|row| {
+        [
+            row.node.clone(),
+            if row.up { "up" } else { "down" }.to_owned(),
+            if row.adopted { "adopted" } else { "waiting" }.to_owned(),
+            format!("{} of {}", row.done, row.total),
+            format_size(row.bytes),
+            if row.clean {
+                "nothing"
+            } else {
+                "not known yet"
+            }
+            .to_owned(),
+            row.progress.map(format_progress).unwrap_or_default(),
+        ]
+    });
+    let mut lines = vec![state_line(status)];
+    lines.extend(table(columns, rows));
+    lines.extend(
+        ring_change_stall_reasons(status)
+            .iter()
+            .map(|text| format!("! {text}")),
+    );
+    lines
+}
+
+/// Show the progress of a ring change.
+#[derive(Debug, clap::Args)]
+pub(crate) struct TransfersArgs {
+    /// Repeat until the ring is stable.
+    #[arg(long)]
+    watch: bool,
+}
+
+impl TransfersArgs {
+    pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
+        let is_text = out.format() == OutputFormat::Table && !out.is_captured();
+        let mut screen = (is_text && io::stdout().is_terminal()).then(RedrawingScreen::default);
+        let mut printed = Vec::new();
+        loop {
+            let status = client.admin().transfers().await?;
+            let lines = transfers_lines(&status);
+            let view = TransfersView::new(&status);
+            let is_done = !self.watch || is_ring_change_complete(&status);
+            if !is_done
+                && out.format() == OutputFormat::Json
+                && !out.is_captured()
+                && lines != printed
+            {
+                out.print(&view, Vec::new)?;
+            }
+            match &mut screen {
+                Some(screen) if self.watch => screen.redraw(&lines)?,
+                _ if is_done => return out.print(view, || lines),
+                _ if is_text && lines != printed => lines.iter().for_each(|line| print_note(line)),
+                _ => {}
+            }
+            if is_done {
+                return Ok(());
+            }
+            printed = lines;
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+}
+
+/// `ring wait`: waits until the ring is stable, every member has adopted it, and every cleanup is
+/// done.
+pub(crate) async fn wait_until_stable(
+    client: &Client,
+    limit: Option<Duration>,
+    out: &mut Out,
+) -> Result<(), Failure> {
+    let until = tokio::time::Instant::now() + limit.unwrap_or(DEFAULT_TIMEOUT);
+    let mut notes = WaitReasonPrinter::default();
+    loop {
+        let status = client.admin().transfers().await?;
+        if is_ring_change_complete(&status) {
+            return out.print(TransfersView::new(&status), || vec![state_line(&status)]);
+        }
+        let delay = ring_change_delay_reason(&status);
+        if tokio::time::Instant::now() >= until {
+            let epoch = status.epoch;
+            let state = &status.state;
+            let message = format!("ring {epoch} is {state} and not finished: {delay}");
+            let code = quorate_wire::ErrorCode::UnknownOutcome;
+            return Err(Failure::new(code, message));
+        }
+        let rows = status.transfers.iter();
+        notes.print_job_progress(
+            &delay,
+            rows.filter_map(|row| Some((row.node.as_str(), row.progress?))),
+        );
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Runs `ring transfer-share`.
+pub(crate) async fn run_transfer_share(
+    client: &Client,
+    percent: Option<u8>,
+    out: &mut Out,
+) -> Result<(), Failure> {
+    let percent = match percent {
+        Some(percent) => client.admin().set_transfer_share(percent).await?,
+        None => client.admin().transfer_share().await?,
+    };
+    out.print(json!({ "percent": percent }), || {
+        vec![format!(
+            "rebuilds, rebalancing and hinted handoff get at least {percent} % of a busy node's \
+             time"
+        )]
+    })
+}

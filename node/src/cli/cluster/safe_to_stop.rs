@@ -1,0 +1,631 @@
+//! `cluster check`: decides whether some nodes may stop now.
+//!
+//! The check considers the ring and its changes, the buckets, hints, and which nodes are up, healthy or being
+//! rebuilt. It uses each bucket's quorums without fallbacks, and reports fallbacks separately. A
+//! request that demands a higher quorum than its bucket may still fail. With several sites, each bucket is
+//! checked separately for the clients of each surviving site.
+
+use std::collections::BTreeSet;
+
+use quorate_client::{Client, raw};
+use quorate_core::model::quorum::{Quorum, SloppyFallbacks, Threshold};
+use quorate_ring::{NodeId, Partition, Phase, Ring};
+use quorate_server::view::{
+    cluster::SiteView, health::node_conditions, text_formats::format_duration,
+};
+use quorate_wire::{
+    BucketInfo, ClusterStatus, ConditionKind, ErrorCode, Mode, NodeCondition, NodeStatus,
+};
+use serde_json::{Value, json};
+
+use super::ca_rotation::lockout_warning;
+use crate::cli::{failure::Failure, terminal::output::Out};
+
+/// Ask whether nodes may stop now; exit code 6 if not.
+#[derive(Debug, clap::Args)]
+pub(crate) struct CheckArgs {
+    /// The nodes that you want to stop, for example n2 or n2,n3.
+    #[arg(
+        long,
+        required_unless_present = "down_site",
+        value_delimiter = ',',
+        value_name = "NODE[,NODE]"
+    )]
+    down: Vec<String>,
+    /// Check the effect of stopping or losing all nodes of these sites.
+    #[arg(long, value_delimiter = ',', value_name = "SITE[,SITE]")]
+    down_site: Vec<String>,
+}
+
+/// The state that the cluster would be in if the given nodes stopped.
+struct StateAfterStop<'a> {
+    ring: &'a Ring,
+    /// The nodes to be stopped, plus those that are down, unresponsive, corrupt or in a critical condition.
+    unavailable: BTreeSet<String>,
+    /// The nodes that are being refilled after losing their data. They count for write quorums, but
+    /// not for reads.
+    rebuilding: BTreeSet<String>,
+    /// The nodes whose disk is nearly full. They count for read quorums, but may reject any write.
+    disk_full: BTreeSet<String>,
+}
+
+impl<'a> StateAfterStop<'a> {
+    fn new(ring: &'a Ring, status: &ClusterStatus, down: &[String]) -> Self {
+        let names = |matches: &dyn Fn(&NodeStatus) -> bool| -> BTreeSet<String> {
+            let nodes = status.nodes.iter().filter(|node| matches(node));
+            nodes.map(|node| node.name.clone()).collect()
+        };
+        let mut unavailable = names(&|node| {
+            is_down_or_unresponsive(node) || node_conditions(node).iter().any(excludes_from_quorum)
+        });
+        unavailable.extend(down.iter().cloned());
+        Self {
+            ring,
+            unavailable,
+            rebuilding: names(&|node| node.rebuilding),
+            disk_full: names(&|node| {
+                node_conditions(node)
+                    .iter()
+                    .any(|found| found.kind == ConditionKind::DiskFull)
+            }),
+        }
+    }
+
+    fn node_name(&self, id: NodeId) -> &str {
+        self.ring.member(id).map_or("", |member| &member.name)
+    }
+
+    fn stays_up(&self, id: NodeId) -> bool {
+        !self.unavailable.contains(self.node_name(id))
+    }
+
+    fn can_read(&self, id: NodeId) -> bool {
+        self.stays_up(id) && !self.rebuilding.contains(self.node_name(id))
+    }
+
+    fn can_write(&self, id: NodeId) -> bool {
+        self.stays_up(id) && !self.disk_full.contains(self.node_name(id))
+    }
+
+    /// Returns how many members would still be running, and how many there are in total.
+    fn running_and_total_members(&self) -> (usize, usize) {
+        let members = self.ring.members();
+        let left = members.iter().filter(|member| self.stays_up(member.id));
+        (left.count(), members.len())
+    }
+
+    /// Returns the sites that would still have a running node, or the ring's home site if none would.
+    fn surviving_sites(&self) -> Vec<&str> {
+        let is_left = |site: &&str| {
+            self.ring
+                .members_in_site(site)
+                .any(|member| self.stays_up(member.id))
+        };
+        let left: Vec<&str> = self.ring.sites().filter(is_left).collect();
+        if left.is_empty() {
+            vec![self.ring.home_site()]
+        } else {
+            left
+        }
+    }
+
+    /// Whether a majority of the members would be left, which changes to the ring and to buckets need.
+    fn has_majority(&self) -> bool {
+        let (left, all) = self.running_and_total_members();
+        2 * left > all
+    }
+}
+
+/// True if a member is down or unresponsive. The gossip state alone is not enough: gossip takes seconds to
+/// detect a crash, and the node may return without its data.
+const fn is_down_or_unresponsive(node: &NodeStatus) -> bool {
+    !node.applicant && (!node.has_answered() || !node.state.is_alive())
+}
+
+/// True if this condition excludes a node from all quorums. On 0.4.0, a corrupt store may fail any read.
+fn excludes_from_quorum(condition: &NodeCondition) -> bool {
+    condition.critical || condition.kind == ConditionKind::CorruptStore
+}
+
+/// Describes the problems of the nodes that are meant to keep running.
+fn unhealthy_node_notes(status: &ClusterStatus, down: &[String]) -> Vec<String> {
+    let mut all = Vec::new();
+    for node in status
+        .nodes
+        .iter()
+        .filter(|node| !down.contains(&node.name))
+    {
+        if is_down_or_unresponsive(node) {
+            all.push(format!("{} is down or not responding", node.name));
+        }
+        let mut found = node_conditions(node);
+        found.retain(|found| excludes_from_quorum(found) || found.kind == ConditionKind::DiskFull);
+        all.extend(found.into_iter().map(|found| found.message));
+    }
+    all
+}
+
+/// The availability of a bucket after the stop, over all partitions.
+struct BucketAvailability {
+    bucket: BucketInfo,
+    /// The site of the clients, if the ring has several.
+    site: Option<String>,
+    /// The number of replicas that serve these clients.
+    replicas: u8,
+    /// The smallest number of replicas that any partition would have left.
+    min_replicas: usize,
+    /// The number of partitions without a quorum for reads.
+    unreadable: u32,
+    /// The number of partitions without a quorum for writes, if fallbacks do not count.
+    unwritable: u32,
+    /// The number of partitions without a quorum for writes, even with fallbacks.
+    unwritable_sloppy: u32,
+}
+
+impl BucketAvailability {
+    fn assess_bucket(bucket: BucketInfo, site: &str, after: &StateAfterStop<'_>) -> Self {
+        let serving = after
+            .ring
+            .owners_serving_site(Partition(0), bucket.placement(), site);
+        let serving = serving.filter(|_| bucket.mode != Mode::Strong);
+        let near = serving
+            .iter()
+            .flat_map(|owners| after.ring.members_in_site(owners.site));
+        let staying: Vec<NodeId> = near
+            .map(|member| member.id)
+            .filter(|id| after.can_write(*id))
+            .collect();
+        let mut min_replicas = usize::MAX;
+        let mut unreadable = 0;
+        let mut unwritable = 0;
+        let mut unwritable_sloppy = 0;
+        for partition in (0..after.ring.partitions().count()).map(Partition) {
+            let threshold = Threshold::default_for_writes(&bucket);
+            let writes = Quorum::for_site(threshold, after.ring, partition, &bucket, site);
+            let reads = writes.with_threshold(Threshold::default_for_reads(&bucket));
+            let left = writes.primary_votes(|id| after.stays_up(id));
+            min_replicas = min_replicas.min(left);
+            unreadable += u32::from(!reads.is_met(|id| after.can_read(id)));
+            unwritable += u32::from(!writes.is_met(|id| after.can_write(id)));
+            // Any other member of the site can serve as a fallback, but does not count towards `pw`.
+            let mut fallbacks = staying.clone();
+            fallbacks.retain(|id| !writes.has_voter(*id));
+            let is_met = writes.is_met_with_fallbacks(
+                |id| after.can_write(id),
+                SloppyFallbacks::Spare(&fallbacks),
+            );
+            unwritable_sloppy += u32::from(left == 0 || !is_met);
+        }
+        if !bucket.sloppy {
+            unwritable_sloppy = unwritable;
+        }
+        Self {
+            site: after.ring.has_several_sites().then(|| site.to_owned()),
+            replicas: serving.map_or(bucket.n, |owners| owners.replicas),
+            bucket,
+            min_replicas,
+            unreadable,
+            unwritable,
+            unwritable_sloppy,
+        }
+    }
+
+    fn to_json(&self) -> Value {
+        let bucket = &self.bucket;
+        let mut json = json!({
+            "name": bucket.name, "n": self.replicas, "r": bucket.r, "pr": bucket.pr, "w": bucket.w,
+            "pw": bucket.pw, "sloppy": bucket.sloppy, "least_replicas": self.min_replicas,
+            "reads": self.unreadable == 0, "writes": self.unwritable == 0,
+            "writes_with_fallbacks": self.unwritable_sloppy == 0,
+            "partitions_without_reads": self.unreadable, "partitions_without_writes": self.unwritable,
+        });
+        if let Some(site) = &self.site {
+            json["site"] = json!(site);
+        }
+        json
+    }
+
+    /// Names the bucket, and the site of the clients if there are several.
+    fn bucket_label(&self) -> String {
+        let name = &self.bucket.name;
+        self.site
+            .as_ref()
+            .map_or_else(|| name.clone(), |site| format!("{name} in {site}"))
+    }
+
+    fn availability_line(&self) -> String {
+        let word = |failing: u32| match failing {
+            0 => "hold".to_owned(),
+            failing => format!("fail in {failing} partitions"),
+        };
+        let bucket = &self.bucket;
+        let fallback_note = if self.unwritable != 0 && self.unwritable_sloppy == 0 {
+            " (fallbacks would accept them)"
+        } else {
+            ""
+        };
+        format!(
+            "{:<20} reads (r={} pr={}) {}, writes (w={} pw={}) {}{fallback_note}, at least {} of n={} \
+             replicas left",
+            self.bucket_label(),
+            bucket.r,
+            bucket.pr,
+            word(self.unreadable),
+            bucket.w,
+            bucket.pw,
+            word(self.unwritable),
+            self.min_replicas,
+            self.replicas
+        )
+    }
+}
+
+/// Returns the reasons why the nodes should not stop.
+fn stop_blockers(
+    status: &ClusterStatus,
+    left: &[BucketAvailability],
+    after: &StateAfterStop<'_>,
+    down: &[String],
+) -> Vec<String> {
+    let mut reasons = Vec::new();
+    for left in left {
+        for (what, failing) in [("reads", left.unreadable), ("writes", left.unwritable)] {
+            if failing > 0 {
+                let name = left.bucket_label();
+                reasons.push(format!(
+                    "{what} of bucket {name} would fail in {failing} partitions"
+                ));
+            }
+        }
+    }
+    if status.ring_state != Phase::Stable {
+        let state = &status.ring_state;
+        reasons.push(format!(
+            "the ring is {state}: the ring change cannot finish unless all participating nodes \
+             are up"
+        ));
+    }
+    for node in &status.nodes {
+        let name = &node.name;
+        let stops = down.contains(&node.name);
+        if stops {
+            reasons.extend(lockout_warning(node, &status.nodes));
+        }
+        if stops && node.hints_held > 0 {
+            let hints = node.hints_held;
+            reasons.push(format!(
+                "{name} holds {hints} hints for other nodes, which would not be delivered"
+            ));
+        }
+        if !stops && node.hints_owed > 0 && !after.unavailable.contains(name) {
+            let hints = node.hints_owed;
+            reasons.push(format!(
+                "{name} has not received {hints} writes yet, which other nodes hold as hints"
+            ));
+        }
+    }
+    reasons
+}
+
+/// Returns warnings that do not forbid the stop.
+fn warnings(
+    status: &ClusterStatus,
+    after: &StateAfterStop<'_>,
+    buckets: &[BucketInfo],
+    down: &[String],
+) -> Vec<String> {
+    let mut warnings = Vec::new();
+    let staying = |name: &String| !down.contains(name);
+    let nodes = status.nodes.iter().filter(|node| staying(&node.name));
+    for node in nodes {
+        let name = &node.name;
+        if node.rebuilding {
+            warnings.push(format!(
+                "{name} is being rebuilt and does not count towards read quorums"
+            ));
+        }
+        warnings.extend(
+            node_conditions(node)
+                .into_iter()
+                .map(|condition| condition.message),
+        );
+        if node.behind_keys > 0 {
+            let keys = node.behind_keys;
+            warnings.push(format!("{name} is behind other replicas by {keys} keys"));
+        }
+    }
+    if !after.has_majority() {
+        let (left, all) = after.running_and_total_members();
+        warnings.push(format!(
+            "{left} of {all} members are not a majority, so neither the ring nor buckets can be \
+             changed"
+        ));
+        let spans_sites =
+            |bucket: &&BucketInfo| after.ring.replicas_per_site(bucket.placement()).count() > 1;
+        let strong = buckets.iter().filter(|bucket| bucket.mode == Mode::Strong);
+        warnings.extend(strong.filter(spans_sites).map(|bucket| {
+            format!(
+                "a node that restarts during the outage cannot vote on the strong keys of bucket \
+                 {}; a witness node in a third site prevents this",
+                bucket.name
+            )
+        }));
+    }
+    warnings
+}
+
+/// Describes the data that would be lost if these sites failed permanently.
+fn site_loss_warnings(
+    status: &ClusterStatus,
+    ring: &Ring,
+    buckets: &[BucketInfo],
+    sites: &[String],
+) -> Vec<String> {
+    let is_lost = |site: &str| sites.iter().any(|lost| lost == site);
+    let mut losses = Vec::new();
+    for bucket in buckets {
+        if ring
+            .replicas_per_site(bucket.placement())
+            .all(|(site, _)| is_lost(site))
+        {
+            losses.push(format!(
+                "no other site has bucket {}: all its keys would be lost",
+                bucket.name
+            ));
+        }
+    }
+    for site in SiteView::from_nodes(&status.nodes)
+        .iter()
+        .filter(|site| is_lost(site.name))
+    {
+        for lag in site.lags.iter().filter(|lag| !is_lost(&lag.site)) {
+            let time = lag.agreed_seconds_ago.map_or_else(
+                || "an unknown time".to_owned(),
+                |seconds| format!("the last {}", format_duration(seconds + 1)),
+            );
+            losses.push(format!(
+                "{} may be missing writes that {} acknowledged during {time}",
+                lag.site, site.name
+            ));
+        }
+    }
+    losses
+}
+
+impl CheckArgs {
+    /// Returns the names of all nodes that are to stop.
+    fn nodes_to_stop(&self, status: &ClusterStatus, ring: &Ring) -> Result<Vec<String>, Failure> {
+        for name in &self.down {
+            if status.departed.iter().any(|node| node.name == *name) {
+                return Err(Failure::usage(format!(
+                    "{name} is no longer in the ring: it may stop once quorate ring wait has succeeded"
+                )));
+            }
+            if status.nodes.iter().all(|node| node.name != *name) {
+                let message = format!("there is no node {name:?}; see quorate cluster status");
+                return Err(Failure::usage(message));
+            }
+        }
+        let mut down = self.down.clone();
+        for site in &self.down_site {
+            if ring.members_in_site(site).next().is_none() {
+                let known = ring.sites().collect::<Vec<_>>().join(", ");
+                return Err(Failure::usage(format!(
+                    "there is no site {site:?}; the sites are {known}"
+                )));
+            }
+            let names = ring.members_in_site(site).map(|member| member.name.clone());
+            down.extend(
+                names
+                    .filter(|name| !self.down.contains(name))
+                    .collect::<BTreeSet<_>>(),
+            );
+        }
+        Ok(down)
+    }
+
+    pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
+        let status = client.admin().status().await?;
+        let ring = raw::ring(client).await?.ring;
+        let buckets = client.admin().buckets().await?;
+        let down = self.nodes_to_stop(&status, &ring)?;
+        let after = StateAfterStop::new(&ring, &status, &down);
+        let sites = after.surviving_sites();
+        let mut left = Vec::new();
+        for bucket in &buckets {
+            left.extend(
+                sites
+                    .iter()
+                    .map(|site| BucketAvailability::assess_bucket(bucket.clone(), site, &after)),
+            );
+        }
+        let reasons = stop_blockers(&status, &left, &after, &down);
+        let losses = site_loss_warnings(&status, &ring, &buckets, &self.down_site);
+        let warnings = [warnings(&status, &after, &buckets, &down), losses.clone()].concat();
+        let json = json!({
+            "down": down, "gone": after.unavailable, "ok": reasons.is_empty(), "reasons": reasons,
+            "remarks": warnings, "ring_changes": after.has_majority(),
+            "buckets": left.iter().map(BucketAvailability::to_json).collect::<Vec<_>>(),
+        });
+        let sites = self.down_site.iter().map(|site| format!("site {site}"));
+        let names = sites
+            .chain(self.down.clone())
+            .collect::<Vec<_>>()
+            .join(", ");
+        if reasons.is_empty() {
+            return out.print(json, || {
+                let mut lines = vec![format!("{names} may stop now")];
+                lines.extend(left.iter().map(BucketAvailability::availability_line));
+                lines.extend(warnings.iter().map(|warning| format!("note   {warning}")));
+                if let [name] = &down[..] {
+                    let is_drained = |node: &NodeStatus| node.name == *name && node.draining;
+                    lines.push(if status.nodes.iter().any(is_drained) {
+                        format!("next   restart {name}, then quorate cluster wait-converged")
+                    } else {
+                        format!("next   quorate drain {name}")
+                    });
+                }
+                lines
+            });
+        }
+        let reasons = [unhealthy_node_notes(&status, &down), reasons, losses].concat();
+        let message = format!("{names} should not stop now: {}", reasons.join("; "));
+        let mut failure = Failure::new(ErrorCode::Conflict, message);
+        failure.details = json;
+        Err(failure)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_ring::{Member, PartitionCount};
+
+    use super::*;
+
+    fn ring(count: usize) -> Ring {
+        let member = |at| Member::new(&format!("n{at}"), "127.0.0.1:1", "z", 1).unwrap();
+        let members = (1..=count).map(member).collect();
+        Ring::initial(members, PartitionCount::new(16).unwrap(), 1, 3).unwrap()
+    }
+
+    fn bucket(sloppy: bool, pw: u8) -> BucketInfo {
+        BucketInfo {
+            name: "b".to_owned(),
+            n: 3,
+            r: 2,
+            w: 2,
+            pw,
+            sloppy,
+            ..BucketInfo::default()
+        }
+    }
+
+    fn after_stop<'a>(
+        ring: &'a Ring,
+        unavailable: &[&str],
+        rebuilding: &[&str],
+    ) -> StateAfterStop<'a> {
+        let set = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
+        StateAfterStop {
+            ring,
+            unavailable: set(unavailable),
+            rebuilding: set(rebuilding),
+            disk_full: BTreeSet::new(),
+        }
+    }
+
+    #[test]
+    fn quorum_survives_stopping_one_of_three_but_not_two() {
+        let ring = ring(3);
+        let left = BucketAvailability::assess_bucket(
+            bucket(true, 0),
+            "main",
+            &after_stop(&ring, &["n1"], &[]),
+        );
+        assert_eq!(
+            (
+                left.min_replicas,
+                left.unreadable,
+                left.unwritable,
+                left.unwritable_sloppy
+            ),
+            (2, 0, 0, 0)
+        );
+        let left = BucketAvailability::assess_bucket(
+            bucket(true, 0),
+            "main",
+            &after_stop(&ring, &["n1", "n2"], &[]),
+        );
+        assert_eq!(
+            (
+                left.min_replicas,
+                left.unreadable,
+                left.unwritable,
+                left.unwritable_sloppy
+            ),
+            (1, 16, 16, 16)
+        );
+    }
+
+    #[test]
+    fn rebuilding_node_counts_only_for_writes() {
+        let ring = ring(3);
+        let left = BucketAvailability::assess_bucket(
+            bucket(true, 0),
+            "main",
+            &after_stop(&ring, &["n1"], &["n2"]),
+        );
+        assert_eq!((left.unreadable, left.unwritable), (16, 0));
+    }
+
+    #[test]
+    fn fallbacks_count_only_with_sloppy_quorum_and_no_pw() {
+        let ring = ring(6);
+        let unavailable = ["n1", "n2"];
+        let lost = |sloppy, pw| {
+            BucketAvailability::assess_bucket(
+                bucket(sloppy, pw),
+                "main",
+                &after_stop(&ring, &unavailable, &[]),
+            )
+            .unwritable_sloppy
+        };
+        assert_eq!(lost(true, 0), 0);
+        assert!(lost(true, 2) > 0);
+        assert!(lost(false, 0) > 0);
+    }
+
+    #[test]
+    fn node_conditions_exclude_node_from_affected_quorums() {
+        let ring = ring(3);
+        for (kind, critical, stops, failing) in [
+            (ConditionKind::DiskHanging, true, "n1", (16, 16)),
+            (ConditionKind::DiskHanging, true, "n3", (0, 0)),
+            (ConditionKind::CorruptStore, false, "n1", (16, 16)),
+            (ConditionKind::DiskFull, false, "n1", (0, 16)),
+            (ConditionKind::CertificateMismatch, false, "n1", (0, 0)),
+        ] {
+            let message = String::new();
+            let status = ClusterStatus {
+                nodes: vec![NodeStatus {
+                    name: "n3".to_owned(),
+                    version: Some(String::new()),
+                    conditions: vec![NodeCondition {
+                        kind,
+                        critical,
+                        message,
+                    }],
+                    ..NodeStatus::default()
+                }],
+                ..ClusterStatus::default()
+            };
+            let after = StateAfterStop::new(&ring, &status, &[stops.to_owned()]);
+            let left = BucketAvailability::assess_bucket(bucket(true, 0), "main", &after);
+            assert_eq!((left.unreadable, left.unwritable), failing, "{kind}");
+        }
+    }
+
+    #[test]
+    fn undelivered_hints_block_stop() {
+        let ring = ring(3);
+        let row = |name: &str, hints_held, hints_owed| NodeStatus {
+            name: name.to_owned(),
+            hints_held,
+            hints_owed,
+            ..NodeStatus::default()
+        };
+        let mut status = ClusterStatus {
+            ring_state: Phase::Stable,
+            nodes: vec![row("n1", 0, 0), row("n2", 0, 0)],
+            ..ClusterStatus::default()
+        };
+        let down = ["n1".to_owned()];
+        let count = |status: &ClusterStatus| {
+            stop_blockers(status, &[], &after_stop(&ring, &["n1"], &[]), &down).len()
+        };
+        assert_eq!(count(&status), 0);
+        status.nodes[0].hints_held = 1;
+        status.nodes[1].hints_owed = 2;
+        assert_eq!(count(&status), 2);
+    }
+}

@@ -1,0 +1,83 @@
+//! Lists the commands in groups in `quorate --help`.
+//!
+//! clap has no headings for subcommands, so this module writes a help template. A group is one of
+//! the enums that the grammar consists of: a new command appears in the group that declares it.
+
+use std::fmt::Write as _;
+
+use clap::{Command as Grammar, Subcommand as _};
+
+use crate::cli::{
+    arguments::ToolCommand, bulk::BulkCommand, cluster::ClusterCommand, data::DataCommand,
+    maintenance::MaintenanceCommand, node_setup::NodeCommand,
+};
+
+/// Returns whether a group declares the command with this name.
+type HasSubcommand = fn(&str) -> bool;
+
+/// The groups with their titles, in the order of the help text.
+const GROUPS: [(&str, HasSubcommand); 6] = [
+    ("Data", DataCommand::has_subcommand),
+    ("Import, export and backup", BulkCommand::has_subcommand),
+    ("Buckets, cluster and ring", ClusterCommand::has_subcommand),
+    ("Maintenance", MaintenanceCommand::has_subcommand),
+    ("Running nodes", NodeCommand::has_subcommand),
+    ("Shell and manual", ToolCommand::has_subcommand),
+];
+
+/// Changes the top-level help text. Parsing, man pages and completions are not affected.
+pub(super) fn with_grouped_help(grammar: Grammar) -> Grammar {
+    let styles = grammar.get_styles();
+    let header = styles.get_header();
+    let literal = styles.get_literal();
+    let visible = || {
+        grammar
+            .get_subcommands()
+            .filter(|command| !command.is_hide_set())
+    };
+    let width = visible()
+        .map(|command| command.get_name().len())
+        .max()
+        .unwrap_or(0);
+    let mut text = "{about-with-newline}\n{usage-heading} {usage}\n".to_owned();
+    for (title, declares) in GROUPS {
+        let _ = writeln!(text, "\n{header}{title}:{header:#}");
+        for command in visible().filter(|command| declares(command.get_name())) {
+            let name = command.get_name();
+            let about = command.get_about();
+            let about = about.map(ToString::to_string).unwrap_or_default();
+            let _ = writeln!(text, "  {literal}{name:width$}{literal:#}  {about}");
+        }
+    }
+    let _ = write!(text, "\n{header}Options:{header:#}\n{{options}}\n\n");
+    text.push_str("`quorate help COMMAND` describes one command, with examples.");
+    grammar.help_template(text)
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::CommandFactory as _;
+
+    use super::*;
+    use crate::cli::arguments::Cli;
+
+    #[test]
+    fn help_lists_each_command_in_one_group() {
+        let help = with_grouped_help(Cli::command()).render_help().to_string();
+        for command in Cli::command().get_subcommands() {
+            let name = command.get_name();
+            let groups = GROUPS.iter().filter(|(_, declares)| declares(name));
+            assert_eq!(groups.count(), 1, "{name}");
+            let listed = help.matches(&format!("\n  {name} ")).count();
+            assert_eq!(
+                listed,
+                usize::from(!command.is_hide_set()),
+                "{name}: {help}"
+            );
+        }
+        assert!(
+            help.contains("\nData:\n  put ") && help.contains("--profile"),
+            "{help}"
+        );
+    }
+}

@@ -1,0 +1,39 @@
+//! The commands that set up and run nodes: `init`, `tls`, `serve` and `dev`.
+//!
+//! Only the arguments of `dev` are declared here. It embeds the shell, so `cli::dev` implements it.
+
+pub(super) mod dev_options;
+mod init;
+mod kubernetes_secret;
+pub(super) mod pki;
+mod rotate_ca;
+mod serve;
+mod tls;
+pub(super) mod toml_snippets;
+
+use self::dev_options::DevArgs;
+use crate::cli::help_examples::examples;
+
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum NodeCommand {
+    /// Generate certificates, node configurations and a client profile for a new cluster.
+    #[command(after_help = examples(&[
+        "init 10.0.0.1 10.0.0.2 10.0.0.3",
+        "init db1.example.org,zone=a db2.example.org,zone=b db3.example.org,zone=c",
+    ]))]
+    Init(init::InitArgs),
+    /// Run a node.
+    #[command(after_help = examples(&["serve --config node.toml"]))]
+    Serve(serve::ServeArgs),
+    /// Run a development cluster on this machine.
+    #[command(after_help = examples(&[
+        "dev",
+        "dev --nodes 5 --zones 3 --fresh",
+        "dev --detach",
+        "dev --sites eu=3,us=3 --delay 40ms",
+    ]))]
+    Dev(DevArgs),
+    /// Create and renew certificates, and create access tokens.
+    #[command(subcommand)]
+    Tls(tls::TlsCommand),
+}

@@ -1,0 +1,198 @@
+//! Checks that this build reads data written by earlier releases. `releases/make` creates the fixtures.
+//!
+//! `0.3.0-finalized` is the cluster of `0.3.0` after release 0.4.0 has finalized it and stored new hints.
+
+use std::{fs, path::Path, process::Command};
+
+use quorate_harness::{
+    DevCluster, cli_output::export, http::HttpClient, redis::RedisClient, wait_until, words,
+};
+use serde_json::{Value, json};
+
+const NODES: u16 = 4;
+
+/// Unpacks a fixture into the working directory of a cluster that has not started.
+fn unpack(release: &str) -> DevCluster {
+    let dev = DevCluster::unstarted();
+    let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("cli/old_release_compatibility");
+    let mut tar = Command::new("tar");
+    tar.arg("-xzf")
+        .arg(fixtures.join(format!("{release}.tar.gz")));
+    assert!(tar.current_dir(&dev.dir).status().unwrap().success());
+    dev
+}
+
+fn read(dev: &DevCluster, name: &str) -> String {
+    fs::read_to_string(dev.dir.path().join(name)).unwrap()
+}
+
+/// Rewrites one of the fixture's files to use the ports reserved for this test.
+fn use_own_ports(dev: &DevCluster, name: &str) {
+    let text = fs::read_to_string(dev.path(name)).unwrap();
+    let own = |word: &str| {
+        let port: u16 = word.strip_prefix("127.0.0.1:")?.parse().ok()?;
+        let number = port % 100 + 1;
+        let address = match port / 100 {
+            164 => dev.ports.redis(number),
+            174 => dev.ports.quic(number),
+            _ => dev.ports.http(number),
+        };
+        Some(address.to_string())
+    };
+    let words = text
+        .split('"')
+        .map(|word| own(word).unwrap_or_else(|| word.to_owned()));
+    fs::write(dev.path(name), words.collect::<Vec<_>>().join("\"")).unwrap();
+}
+
+/// Checks that the cluster has the fixture's data, and that the data can still be queried and updated.
+fn check_data(dev: &DevCluster) {
+    for bucket in words("default chat pages locks hits users redis") {
+        let exported = read(dev, &format!("exports/{bucket}"));
+        let mut expected: Vec<_> = exported.lines().collect();
+        expected.sort_unstable();
+        assert_eq!(export(dev, bucket), expected, "{bucket}");
+    }
+    dev.ok(&words("index wait users by-city"));
+    let found = dev.output(&words("find users by-city Oslo")).stdout;
+    assert!(String::from_utf8(found).unwrap().contains("anna"));
+    assert_eq!(dev.ok(&words("increment locks number")).json["value"], 41);
+    dev.ok(&words("increment hits home"));
+    assert_eq!(dev.ok(&words("get hits home --r 3")).values(), ["41"]);
+    dev.ok(&words(r#"patch users anna {"phones":null}"#));
+    let anna = dev.ok(&words("get users anna --r 3"));
+    assert_eq!(anna.values(), [r#"{"city":"Oslo","price":1.10}"#]);
+
+    let mut redis = RedisClient::open_ready(dev, 1);
+    assert_eq!(redis.call("HGET hash field"), "value");
+    assert_eq!(redis.call("LRANGE list 0 -1"), json!(["a", "b"]));
+    assert_eq!(redis.call("SMEMBERS set"), json!(["a"]));
+    assert_eq!(redis.call("ZSCORE sorted a"), "1.5");
+}
+
+/// Unpacks the cluster of a fixture, and makes it ready to start.
+fn prepare(release: &str) -> DevCluster {
+    let dev = unpack(release);
+    // Renew the fixture's certificates, which may have expired.
+    let renew = |holder: &str| {
+        dev.ok(&words(
+            format!("tls renew --ca quorate-dev/ca {holder}").trim(),
+        ))
+    };
+    renew("");
+    renew("quorate-dev/client");
+    use_own_ports(&dev, "client.toml");
+    for number in 1..=NODES {
+        renew(&format!("quorate-dev/node{number}/tls"));
+        use_own_ports(&dev, &format!("node{number}/node.toml"));
+    }
+    dev
+}
+
+fn start(release: &str) -> DevCluster {
+    let dev = prepare(release);
+    dev.start_nodes().result().unwrap();
+    dev.wait_until_settled();
+    dev
+}
+
+#[test]
+fn finalized_0_3_0_cluster_keeps_data_tokens_and_contexts() {
+    let dev = start("0.3.0-finalized");
+    check_cluster(&dev);
+    finalize(&dev, "");
+    check_token(&dev);
+}
+
+/// Checks the data, hints, contexts and tokens of a fixture's cluster that has just started.
+fn check_cluster(dev: &DevCluster) {
+    // Check that no repair or rebuild has run, because either could hide a decoding error.
+    let nodes = wait_until("all nodes reach each other at their new addresses", || {
+        let nodes = dev.ok(&words("cluster status")).json["nodes"].take();
+        let is_healthy = |node: &Value| node["state"] == "up" && node["unreachable"] == json!({});
+        if nodes.as_array().unwrap().iter().all(is_healthy) {
+            Ok(nodes)
+        } else {
+            Err(nodes)
+        }
+    });
+    for node in nodes.as_array().unwrap() {
+        for count in ["corrupt", "gaps", "quarantined", "repaired"] {
+            assert_eq!(node[count], 0, "{node}");
+        }
+    }
+    let metric = r#"quorate_hints_replayed_total{outcome="delivered"}"#;
+    let delivered = |number| HttpClient::new(dev, number).metrics()[metric];
+    wait_until("the stored hints are delivered", || {
+        (1..=NODES).any(|number| delivered(number) > 0.0)
+    });
+    check_data(dev);
+
+    let cart: Value = serde_json::from_str(&read(dev, "cart.json")).unwrap();
+    let context = cart["context"].as_str().unwrap();
+    dev.ok(&["put", "default", "cart", "both", "--context", context]);
+    assert_eq!(dev.ok(&words("get default cart --r 3")).values(), ["both"]);
+    check_token(dev);
+}
+
+fn check_token(dev: &DevCluster) {
+    let shop = HttpClient::new(dev, 1).with_token(read(dev, "shop.token").trim());
+    assert_eq!(shop.get("/kv/users/anna", &[]).status, 200);
+    assert_eq!(shop.get("/kv/default/cart", &[]).status, 403);
+}
+
+/// Checks that the directories keep the format of the previous release until the upgrade is finalized.
+fn finalize(dev: &DevCluster, engine_suffix: &str) {
+    let check = |upgrade: &str, version: u8| {
+        let format = format!("quorate store {}{engine_suffix}\n", version + 2);
+        wait_until("the status shows the state of the upgrade", || {
+            let status = dev.ok(&words("cluster status")).json;
+            status["upgrade"] == upgrade && status["cluster_version"] == version
+        });
+        for number in 1..=NODES {
+            let found = fs::read_to_string(dev.path(&format!("node{number}/data/FORMAT")));
+            assert_eq!(found.unwrap(), format);
+        }
+    };
+    check("ready", 2);
+    dev.ok(&words("cluster finalize --yes"));
+    check("finalized", 3);
+}
+
+#[test]
+fn unfinalized_data_directory_is_rejected_unchanged() {
+    let dev = prepare("0.3.0");
+    super::engines::assert_start_fails(&dev, "quorate cluster finalize");
+
+    // Simulate an interrupted finalization, which has raised the disk format but not the cluster version.
+    fs::write(dev.path("node1/data/FORMAT"), "quorate store 4\n").unwrap();
+    let serve = words("serve --config quorate-dev/node1/node.toml");
+    let error = dev.fails(2, "invalid_argument", &serve).json.to_string();
+    assert!(error.contains("quorate cluster finalize"), "{error}");
+}
+
+#[test]
+fn backup_from_0_3_0_restores_into_new_cluster() {
+    check_backup("0.3.0");
+}
+
+fn check_backup(release: &str) {
+    let dev = unpack(release);
+    fs::remove_dir_all(dev.path("")).unwrap();
+    dev.start_nodes().result().unwrap();
+    dev.ok(&words("restore backup --merge"));
+    check_data(&dev);
+}
+
+quorate_harness::on_each_engine!(cluster_from_0_4_0_starts_and_finalizes);
+fn cluster_from_0_4_0_starts_and_finalizes(engine: &str) {
+    let dev = start(&format!("0.4.0-{engine}"));
+    check_cluster(&dev);
+    assert_eq!(dev.engine(1), engine);
+    finalize(&dev, if engine == "fjall" { "" } else { " rocksdb" });
+}
+
+#[test]
+fn backup_from_0_4_0_restores_into_new_cluster() {
+    check_backup("0.4.0-rocksdb"); // a backup does not depend on the engine
+}

@@ -1,0 +1,609 @@
+//! Lost token ranges (gaps) that no replica can refill. No oracle checks the bucket, since data is lost.
+#![cfg(test)]
+
+use bytes::Bytes;
+use quorate_core::{
+    effect::observability_event::Event,
+    storage::{
+        BucketId, Command, IoId, RecordKey, Table, format, lost_range::Gap, stale_record_quarantine,
+    },
+};
+use quorate_ring::Target;
+use quorate_sim::{
+    Options,
+    test_cluster::{
+        TestCluster,
+        admin::{NodeChange, commit},
+    },
+};
+use quorate_wire::{
+    BucketChange, BucketOptions, ErrorBody, ErrorCode, GetRequest, IndexInfo, KeysRequest,
+    LossReport, LostRange, MaintenanceReply, MaintenanceRequest, Mode, QuarantineReason, Request,
+    Response, RingRequest, StagedChange, WriteRequest,
+};
+
+const BUCKET: &str = "fragile";
+const TIMEOUT_MS: u32 = 2_000;
+
+/// Five nodes, and a bucket with the key "k".
+struct GapFixture {
+    cluster: TestCluster,
+    key: RecordKey,
+    /// The initial replicas of the key.
+    replicas: Vec<usize>,
+    /// The node that receives all requests. It is not one of the initial replicas.
+    gateway: usize,
+    last_op_id: u128,
+}
+
+impl GapFixture {
+    fn new(mode: Mode, n: u8) -> Self {
+        Self::with_cluster(TestCluster::new(86), mode, n)
+    }
+
+    fn with_cluster(cluster: TestCluster, mode: Mode, n: u8) -> Self {
+        let key = RecordKey::new(0, BucketId(0), Bytes::new());
+        let mut fixture = Self {
+            cluster,
+            key,
+            replicas: Vec::new(),
+            gateway: 0,
+            last_op_id: 0,
+        };
+        let options = BucketOptions {
+            mode: Some(mode),
+            n: Some(n),
+            sloppy: (mode == Mode::Lww).then_some(false),
+            ..BucketOptions::default()
+        };
+        fixture
+            .call(
+                BucketChange::Create(options)
+                    .for_bucket(BUCKET)
+                    .with_timeout(TIMEOUT_MS),
+            )
+            .unwrap();
+        fixture.cluster.wait(1_000);
+        fixture.put("k", "old").unwrap();
+        fixture.cluster.wait(1_000);
+        for node in 0..5 {
+            if let Some((key, _)) = fixture.records(node).pop() {
+                fixture.key = RecordKey::parse(&key).unwrap();
+                fixture.replicas.push(node);
+            } else {
+                fixture.gateway = node;
+            }
+        }
+        assert_eq!(fixture.replicas.len(), usize::from(n));
+        fixture
+    }
+
+    fn call(&mut self, request: Request) -> Result<Response, Box<ErrorBody>> {
+        let response = self
+            .cluster
+            .request(self.gateway, request, TIMEOUT_MS)
+            .expect("a response");
+        if let Response::Error(error) = response {
+            return Err(error.into());
+        }
+        Ok(response)
+    }
+
+    fn put(&mut self, key: &str, value: &'static str) -> Result<Response, Box<ErrorBody>> {
+        self.last_op_id += 1;
+        self.call(Request::Put(WriteRequest {
+            bucket: BUCKET.to_owned(),
+            key: key.to_owned().into(),
+            value: Some(value.into()),
+            op_id: Bytes::copy_from_slice(&self.last_op_id.to_be_bytes()),
+            timeout_ms: TIMEOUT_MS,
+            ..WriteRequest::default()
+        }))
+    }
+
+    /// Returns the values and the version of "k".
+    fn get(&mut self) -> Result<(Vec<Bytes>, Option<u64>), Box<ErrorBody>> {
+        let request = GetRequest {
+            bucket: BUCKET.to_owned(),
+            key: "k".into(),
+            timeout_ms: TIMEOUT_MS,
+            ..GetRequest::default()
+        };
+        let Response::Got(got) = self.call(Request::Get(request))? else {
+            panic!("not a read");
+        };
+        Ok((
+            got.siblings
+                .into_iter()
+                .filter_map(|version| version.value)
+                .collect(),
+            got.version,
+        ))
+    }
+
+    fn list(&mut self) -> Result<Response, Box<ErrorBody>> {
+        self.call(Request::Keys(KeysRequest {
+            bucket: BUCKET.to_owned(),
+            limit: 10,
+            timeout_ms: TIMEOUT_MS,
+            ..KeysRequest::default()
+        }))
+    }
+
+    fn records(&self, node: usize) -> Vec<(Bytes, Bytes)> {
+        self.cluster.world.processes[node]
+            .disk
+            .readable(Table::Objects)
+    }
+
+    /// Returns a gap from `below` tokens before the token of "k" to `above` tokens after it.
+    fn gap_around(&self, below: u64, above: u64) -> Gap {
+        Gap {
+            first: self.key.token.saturating_sub(below),
+            last: self.key.token.saturating_add(above),
+            bucket: Some(self.key.bucket),
+        }
+    }
+
+    fn lose_block(&mut self, node: usize, gap: Gap) {
+        let process = &mut self.cluster.world.processes[node];
+        process.disk.lose_block(gap);
+        process
+            .machine
+            .as_mut()
+            .unwrap()
+            .handle_lost_ranges(process.disk.gaps());
+        self.cluster.world.record_corruption(node, self.key.clone());
+    }
+
+    fn lose_on_replicas(&mut self, replicas: usize) {
+        for position in 0..replicas {
+            self.lose_block(self.replicas[position], self.gap_around(5, 5));
+        }
+    }
+
+    fn gaps(&self) -> Vec<Gap> {
+        let running = self
+            .cluster
+            .world
+            .processes
+            .iter()
+            .filter(|process| process.machine.is_some());
+        running.flat_map(|process| process.disk.gaps()).collect()
+    }
+
+    fn nodes_with_loss(&mut self) -> Vec<String> {
+        let Ok(Response::Status(status)) = self.call(Request::Status) else {
+            panic!("no status");
+        };
+        status
+            .nodes
+            .iter()
+            .filter(|node| node.has_data_loss())
+            .map(|node| node.name.clone())
+            .collect()
+    }
+
+    fn send_accept_loss(&mut self, node: &str, ranges: &[LostRange]) -> LossReport {
+        let request = MaintenanceRequest::AcceptLoss {
+            node: node.to_owned(),
+            ranges: ranges.to_vec(),
+        };
+        match self.call(request.with_timeout(TIMEOUT_MS)) {
+            Ok(Response::Maintenance(MaintenanceReply::AcceptLoss(report))) => report,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    /// Checks that "k" is unavailable, and that `count` nodes report a loss. Returns their names.
+    fn expect_loss(&mut self, count: usize) -> Vec<String> {
+        self.cluster.wait(8_000);
+        assert_eq!(self.get().unwrap_err().code, ErrorCode::Unavailable);
+        let nodes = self.nodes_with_loss();
+        assert_eq!(nodes.len(), count, "{nodes:?}");
+        nodes
+    }
+
+    fn expect_no_loss(&mut self, values: &[&'static str]) {
+        self.cluster.wait(8_000);
+        assert_eq!(self.gaps(), []);
+        assert!(self.nodes_with_loss().is_empty());
+        assert_eq!(self.get().unwrap().0, values);
+        self.list().unwrap();
+    }
+
+    fn accept_loss(&mut self, nodes: &[String]) {
+        let ranges = self.send_accept_loss(&nodes[0], &[]).lost;
+        for node in nodes {
+            assert!(self.send_accept_loss(node, &ranges).is_pending);
+        }
+        self.cluster.wait(5_000);
+        assert!(!self.send_accept_loss(&nodes[0], &ranges).is_pending);
+    }
+
+    fn change_ring(&mut self, stage: NodeChange, nodes: &[usize]) {
+        let changes: Vec<_> = nodes.iter().map(|node| (stage, *node)).collect();
+        let digest = self.cluster.stage(self.gateway, &changes);
+        self.cluster
+            .ring_request(self.gateway, commit(&digest))
+            .unwrap();
+    }
+
+    fn restart(&mut self, node: usize) {
+        self.cluster.world.crash(node, None);
+        self.cluster.world.start(node);
+    }
+}
+
+#[test]
+fn lost_range_without_replica_fails_reads_until_accept_loss() {
+    let mut fixture = GapFixture::new(Mode::Siblings, 1);
+    let node = fixture.replicas[0];
+    let gap = fixture.gap_around(5, 5);
+    fixture.lose_block(
+        node,
+        Gap {
+            bucket: None,
+            ..gap
+        },
+    );
+    fixture.expect_loss(1);
+    assert_eq!(fixture.gaps(), [gap], "the other buckets are covered");
+    for error in [fixture.get().unwrap_err(), fixture.list().unwrap_err()] {
+        assert!(error.message.contains("cluster status"), "{error:?}");
+    }
+    fixture.restart(node);
+    let nodes = fixture.expect_loss(1);
+    fixture.accept_loss(&nodes);
+    fixture.restart(node);
+    fixture.expect_no_loss(&[]);
+}
+
+#[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
+fn writes_in_lost_range_are_readable_and_survive_accept_loss() {
+    for (mode, n) in [(Mode::Siblings, 1), (Mode::Siblings, 3), (Mode::Lww, 3)] {
+        let mut fixture = GapFixture::new(mode, n);
+        fixture.lose_on_replicas(n.into());
+        let nodes = fixture.expect_loss(n.into());
+        fixture.put("k", "new").unwrap();
+        assert_eq!(fixture.get().unwrap().0, ["new"]);
+        fixture.accept_loss(&nodes[..1]);
+        fixture.expect_no_loss(&["new"]);
+    }
+}
+
+#[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
+fn overlapping_lost_ranges_shrink_to_their_intersection() {
+    let mut fixture = GapFixture::new(Mode::Siblings, 3);
+    for (position, below, above) in [(0, 9, 2), (1, 1, 9), (2, 5, 5)] {
+        fixture.lose_block(fixture.replicas[position], fixture.gap_around(below, above));
+    }
+    let nodes = fixture.expect_loss(3);
+    assert_eq!(fixture.gaps(), [fixture.gap_around(1, 2); 3]);
+    fixture.accept_loss(&nodes[..1]);
+    fixture.expect_no_loss(&[]);
+}
+
+#[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
+fn lost_range_moves_to_new_owner_despite_restarts() {
+    for n in [1, 3] {
+        let mut fixture = GapFixture::new(Mode::Siblings, n);
+        let first = fixture.replicas[0];
+        fixture.lose_on_replicas(n.into());
+        for stage in [NodeChange::Leave, NodeChange::Join] {
+            fixture.change_ring(stage, &[first]);
+            for node in 0..5 {
+                fixture.cluster.wait(40);
+                fixture.restart(node);
+            }
+            fixture.cluster.wait_until_settled();
+            fixture.expect_loss(n.into());
+            assert_eq!(fixture.gaps(), vec![fixture.gap_around(5, 5); n.into()]);
+        }
+    }
+}
+
+#[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
+fn rebuilt_replica_inherits_lost_range_of_its_only_source() {
+    let mut fixture = GapFixture::new(Mode::Siblings, 2);
+    let wiped = fixture.replicas[1];
+    fixture
+        .cluster
+        .world
+        .replace_directory(wiped, None, <_>::default());
+    fixture.lose_on_replicas(1);
+    fixture.cluster.world.start(wiped);
+    fixture.cluster.wait(10_000);
+    let nodes = fixture.expect_loss(2);
+    fixture.accept_loss(&nodes[..1]);
+    fixture.expect_no_loss(&[]);
+}
+
+#[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
+fn removing_dead_replica_loses_data_only_without_intact_copy() {
+    for (mode, n) in [(Mode::Siblings, 2), (Mode::Siblings, 3), (Mode::Strong, 3)] {
+        let mut fixture = GapFixture::new(mode, n);
+        let dead = fixture.replicas[1];
+        fixture.cluster.world.crash(dead, None);
+        fixture.lose_on_replicas(1);
+        fixture.cluster.wait(15_000);
+        assert!(
+            fixture.nodes_with_loss().is_empty(),
+            "the replica may return"
+        );
+        fixture.change_ring(NodeChange::Remove, &[dead]);
+        fixture.cluster.wait(10_000);
+        if n == 2 {
+            fixture.expect_loss(2);
+        } else {
+            fixture.expect_no_loss(&["old"]);
+        }
+    }
+}
+
+#[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
+fn leaving_replicas_refill_lost_range_of_last_node() {
+    let mut fixture = GapFixture::new(Mode::Siblings, 3);
+    fixture.gateway = fixture.replicas[0];
+    let leaving: Vec<_> = (0..5).filter(|node| *node != fixture.gateway).collect();
+    fixture.change_ring(NodeChange::Leave, &leaving);
+    fixture.lose_on_replicas(1);
+    fixture.cluster.wait_until_settled();
+    fixture.expect_no_loss(&["old"]);
+}
+
+#[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
+fn lost_strong_key_needs_accept_loss_and_keeps_version_monotonic() {
+    for (n, corrupt, left) in [(1, 1, &[][..]), (3, 3, &[]), (3, 2, &["old"])] {
+        let mut fixture = GapFixture::new(Mode::Strong, n);
+        let (_, before) = fixture.get().unwrap();
+        fixture.lose_on_replicas(corrupt);
+        let nodes = fixture.expect_loss(corrupt);
+        fixture.put("k", "early").unwrap_err();
+        fixture.accept_loss(&nodes);
+        fixture.expect_no_loss(left);
+        fixture.put("k", "new").unwrap();
+        assert!(before < fixture.get().unwrap().1);
+    }
+}
+
+#[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
+fn accept_loss_works_locally_before_upgrade_is_finalized() {
+    let mut cluster = TestCluster::with_options(Options {
+        upgrades: true,
+        ..Options::fault_free(86)
+    });
+    cluster.world.upgrade.old_nodes.clear();
+    let mut fixture = GapFixture::with_cluster(cluster, Mode::Siblings, 1);
+    fixture.lose_on_replicas(1);
+    let nodes = fixture.expect_loss(1);
+    fixture.gateway = fixture.replicas[0];
+    fixture.accept_loss(&nodes);
+    fixture.expect_no_loss(&[]);
+}
+
+#[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
+fn large_refill_leaves_no_suspect_or_superseded_records() {
+    for mode in [Mode::Lww, Mode::Strong] {
+        let mut fixture = GapFixture::new(mode, 3);
+        let node = fixture.replicas[0];
+        let (key, old) = fixture.records(node).remove(0);
+        fixture.put("k", "new").unwrap();
+        for key in 0..1_500 {
+            fixture.put(&key.to_string(), "v").unwrap();
+        }
+        fixture.cluster.wait(1_000);
+        let count = fixture.records(node).len();
+        let writes = stale_record_quarantine::move_record(
+            QuarantineReason::LostWrites,
+            1,
+            Table::Objects,
+            &key,
+            &old,
+        );
+        let quarantined = writes[0].key().clone();
+        fixture.cluster.world.processes[node]
+            .disk
+            .commit_now(Command::Write {
+                io_id: IoId(0),
+                writes,
+            });
+        fixture.lose_block(node, fixture.gap_around(u64::MAX, u64::MAX));
+        fixture.cluster.wait(15_000);
+        let is_intact = |(key, bytes): &(Bytes, Bytes)| {
+            !format::decode(&RecordKey::parse(key).unwrap(), bytes)
+                .unwrap()
+                .suspect
+        };
+        assert_eq!(
+            fixture.records(node).into_iter().filter(is_intact).count(),
+            count,
+            "{mode:?}"
+        );
+        assert_eq!(fixture.gaps(), []);
+        let kept = fixture.cluster.world.processes[node]
+            .disk
+            .synced(Table::Meta, &quarantined);
+        assert_eq!(
+            kept.is_some(),
+            mode == Mode::Strong,
+            "a higher ballot supersedes nothing"
+        );
+        assert!(
+            !fixture
+                .cluster
+                .has_reported(node, |event| matches!(event, Event::CorruptRecord { .. }))
+        );
+    }
+}
+
+#[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
+fn lost_range_survives_replication_factor_changes() {
+    let mut fixture = GapFixture::new(Mode::Siblings, 1);
+    fixture.lose_on_replicas(1);
+    for n in [3, 2] {
+        let change = StagedChange::Bucket {
+            name: BUCKET.to_owned(),
+            target: Target::Replicas(n),
+        };
+        fixture
+            .cluster
+            .ring_request(fixture.gateway, RingRequest::Stage(change))
+            .unwrap();
+        fixture.change_ring(NodeChange::Join, &[]);
+        fixture.cluster.wait_until_settled();
+        fixture.expect_loss(n.into());
+    }
+}
+
+#[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
+fn new_replica_does_not_vote_on_strong_key_lost_by_majority() {
+    let mut fixture = GapFixture::new(Mode::Strong, 3);
+    fixture.lose_on_replicas(2);
+    fixture.change_ring(NodeChange::Leave, &[fixture.replicas[0]]);
+    fixture.cluster.wait_until_settled();
+    fixture.expect_loss(2);
+    // With the other corrupt replica down, restarted nodes cannot re-detect the loss, so none reports it.
+    let corrupt = fixture.replicas[1];
+    fixture.cluster.world.crash(corrupt, None);
+    for node in (0..5).filter(|node| *node != corrupt) {
+        fixture.restart(node);
+    }
+    fixture.expect_loss(0);
+    fixture.cluster.world.start(corrupt);
+    let nodes = fixture.expect_loss(2);
+    fixture.accept_loss(&nodes);
+    fixture.expect_no_loss(&["old"]);
+}
+
+#[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
+fn lost_range_blocks_index_build_only_in_its_bucket() {
+    let mut fixture = GapFixture::new(Mode::Siblings, 1);
+    fixture.lose_on_replicas(1);
+    let buckets = [BUCKET, "default"];
+    for bucket in buckets {
+        let index = IndexInfo {
+            name: "a".to_owned(),
+            pointer: "/a".to_owned(),
+            ..IndexInfo::default()
+        };
+        fixture
+            .call(
+                BucketChange::CreateIndex(index)
+                    .for_bucket(bucket)
+                    .with_timeout(TIMEOUT_MS),
+            )
+            .unwrap();
+    }
+    let built = |fixture: &GapFixture| {
+        buckets.map(|name| {
+            fixture.cluster.has_reported(
+                fixture.replicas[0],
+                |event| matches!(event, Event::IndexBuilt { bucket, .. } if bucket == name),
+            )
+        })
+    };
+    let nodes = fixture.expect_loss(1);
+    assert_eq!(built(&fixture), [false, true]);
+    fixture.accept_loss(&nodes);
+    assert_eq!(built(&fixture), [true, true]);
+}
+
+#[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
+fn strong_keys_are_recovered_before_refill_completes() {
+    let mut fixture = GapFixture::new(Mode::Strong, 3);
+    for position in 0..3 {
+        fixture.lose_block(fixture.replicas[position], fixture.gap_around(5, 5));
+        let closes = (0..2_000).any(|_| {
+            fixture.cluster.wait(5);
+            fixture.gaps().is_empty()
+        });
+        assert!(closes);
+    }
+    fixture.expect_no_loss(&["old"]);
+}
+
+#[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
+fn second_lost_block_during_strong_key_recovery_reports_loss() {
+    let mut fixture = GapFixture::new(Mode::Strong, 3);
+    let (first, second) = (fixture.replicas[0], fixture.replicas[1]);
+    // With a full disk, the second replica can send records, but not store the Paxos promise for a recovery.
+    fixture.cluster.world.processes[second].disk.set_full(true);
+    fixture.lose_block(first, fixture.gap_around(5, 5));
+    fixture.cluster.wait(4_000);
+    fixture.cluster.world.processes[second].disk.set_full(false);
+    fixture.lose_block(second, fixture.gap_around(5, 5));
+    fixture.cluster.wait(25_000);
+    let nodes = fixture.expect_loss(2);
+    fixture.accept_loss(&nodes);
+    fixture.expect_no_loss(&["old"]);
+}
+
+#[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
+fn strong_key_with_two_corrupt_replicas_needs_rebuild() {
+    let mut options = Options::fault_free(86);
+    options.limits.cache_bytes_max = 0;
+    let mut fixture = GapFixture::with_cluster(TestCluster::with_options(options), Mode::Strong, 3);
+    let (first, second) = (fixture.replicas[0], fixture.replicas[1]);
+    let world = &mut fixture.cluster.world;
+    assert!(
+        world.processes[first]
+            .disk
+            .corrupt_scannable(&fixture.key.store_key())
+    );
+    world.record_corruption(first, fixture.key.clone());
+    fixture.lose_block(second, fixture.gap_around(5, 5));
+    fixture.cluster.wait(25_000);
+    assert_eq!(fixture.get().unwrap_err().code, ErrorCode::Unavailable);
+    let world = &mut fixture.cluster.world;
+    world.replace_directory(first, None, <_>::default());
+    world.start(first);
+    fixture.cluster.wait(20_000);
+    fixture.expect_no_loss(&["old"]);
+    fixture.put("k", "new").unwrap();
+}
+
+#[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
+fn new_replica_inherits_no_lost_range_while_intact_sources_start() {
+    let mut fixture = GapFixture::new(Mode::Strong, 3);
+    let replicas = fixture.replicas.clone();
+    let others: Vec<_> = (0..5).filter(|node| !replicas.contains(node)).collect();
+    for node in &others {
+        fixture.cluster.world.hang_reads(*node);
+    }
+    fixture.change_ring(NodeChange::Leave, &[replicas[2]]);
+    fixture.cluster.wait(500);
+    fixture.lose_on_replicas(1);
+    // Restart each intact source while it reaches only one node, too few to register its data directory.
+    for new in others {
+        for source in &replicas[1..] {
+            fixture.cluster.world.isolate(*source);
+            fixture.cluster.world.network.set_cut(*source, new, false);
+            fixture.cluster.world.network.set_cut(new, *source, false);
+        }
+        fixture.cluster.world.resume_reads(new);
+        for node in [replicas[1], replicas[2], new] {
+            fixture.restart(node);
+        }
+        fixture.cluster.wait(6_000);
+    }
+    fixture.cluster.world.network.restore_links();
+    fixture.cluster.wait_until_settled();
+    fixture.expect_no_loss(&["old"]);
+}

@@ -1,0 +1,351 @@
+//! Records which copies faults have destroyed, and when each was repaired.
+//!
+//! Corruption can only exempt results that involve the corrupt copy, and only for requests that began before
+//! its repair. A record counts as repaired once it has been rewritten and is not marked as suspect. A data
+//! directory counts as repaired once its node has been rebuilt. Repairs are detected once per simulated
+//! second.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use quorate_core::{
+    model::versions::VersionVector,
+    storage::{
+        BucketId, RecordKey, Table, format, lost_range::Gap,
+        stale_record_quarantine::META_IN_PROGRESS_KEY,
+    },
+};
+use quorate_wire::Request;
+
+use super::{
+    bulk_loads, durability, exempt_if,
+    lost_range_recovery::{LostRecord, ReplicaLocator, contains, overlap},
+    merkle,
+};
+use crate::{
+    clients::history::{OpIndex, index_of},
+    world::World,
+};
+
+/// The time of a repair that has not happened yet.
+const NOT_REPAIRED: u64 = u64::MAX;
+
+#[derive(Clone, Debug)]
+struct CorruptRecord {
+    /// The stored bytes just after the fault; `None` if the record was absent.
+    corrupt_bytes: Option<Bytes>,
+    /// Whether the record was in a lost block. It may then rightly stay absent after the refill.
+    was_in_gap: bool,
+    repaired_at: u64,
+}
+
+/// The history of corruption and repair on one node's disk. Times are in simulated nanoseconds.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct CorruptionLog {
+    records: BTreeMap<RecordKey, CorruptRecord>,
+    /// The ranges of lost blocks, each with the time of its repair.
+    gaps: Vec<(Gap, u64)>,
+    pub(super) lost_records: Vec<LostRecord>,
+    /// The key and the version vector of each destroyed hint.
+    pub(crate) hints: Vec<(RecordKey, VersionVector)>,
+    /// When the node was last rebuilt; `None` if it has never lost its data directory.
+    rebuilt_at: Option<u64>,
+    /// Whether a record was corrupted since the Merkle trees last matched the store.
+    has_stale_tree: bool,
+}
+
+impl CorruptionLog {
+    /// Returns whether the node was without a complete data directory at any time from `since` on.
+    pub(crate) fn affects_directory(&self, since: u64) -> bool {
+        self.rebuilt_at >= Some(since)
+    }
+
+    /// Returns whether a record that `matches` was corrupted at any time from `since` on.
+    pub(crate) fn affects_record(&self, since: u64, matches: impl Fn(&RecordKey) -> bool) -> bool {
+        let mut records = self.records.iter();
+        records.any(|(key, record)| since <= record.repaired_at && matches(key))
+    }
+
+    /// Returns whether a fault has ever destroyed this node's copy of a record.
+    pub(crate) fn has_ever_affected(&self, key: &RecordKey) -> bool {
+        self.records.contains_key(key)
+    }
+
+    /// Returns whether the directory, or a record or block with this token, was corrupted at any time from
+    /// `since` on.
+    pub(crate) fn affects_token(&self, bucket: Option<BucketId>, token: u64, since: u64) -> bool {
+        let had_gap = self.gaps.iter().any(|(gap, repaired_at)| {
+            since <= *repaired_at
+                && gap.overlaps(token, token)
+                && bucket.is_some_and(|bucket| gap.affects_bucket(bucket))
+        });
+        had_gap
+            || self.affects_directory(since)
+            || self.affects_record(since, |key| key.token == token)
+    }
+}
+
+impl World {
+    /// Tells the oracles that a fault has just changed or removed a node's copy of a record.
+    pub fn record_corruption(&mut self, node: usize, key: RecordKey) {
+        self.record_lost_copy(node, key, false);
+    }
+
+    /// Tells the oracles that a node has just lost a block. `stored` lists the records that it had before.
+    pub(crate) fn record_gap(&mut self, node: usize, gap: Gap, stored: Vec<RecordKey>) {
+        self.corruptions[node].gaps.push((gap, NOT_REPAIRED));
+        // Absent keys become unreadable too.
+        let keys = stored.into_iter().chain(self.layout.record_keys.clone());
+        let keys: BTreeSet<RecordKey> = keys.filter(|key| contains(gap, key)).collect();
+        for key in keys {
+            if key.bucket != self.layout.bucket {
+                self.strong.corrupt_nodes.insert(node);
+            }
+            self.record_lost_copy(node, key.clone(), true);
+            self.expect_refill(node, key);
+        }
+    }
+
+    /// Returns whether a node has an open gap in a single-replica bucket, within a block that a fault has
+    /// destroyed on any node. Such a gap moves with its range, and makes absent keys hash as corrupt.
+    fn has_uncovered_gap(&self, node: usize) -> bool {
+        self.processes[node].disk.gaps().into_iter().any(|gap| {
+            let mut lost = self
+                .corruptions
+                .iter()
+                .flat_map(|corruption| &corruption.gaps);
+            lost.any(|(block, _)| overlap(gap, *block))
+                && gap.bucket.is_some_and(|id| {
+                    ReplicaLocator::new(self.rings.newest()).has_single_replica(id)
+                })
+        })
+    }
+
+    /// Marks a node's Merkle trees as stale if it has inherited a gap through a ring change.
+    pub(crate) fn record_inherited_gaps(&mut self, node: usize) {
+        if !self.corruptions[node].has_stale_tree && self.has_uncovered_gap(node) {
+            self.corruptions[node].has_stale_tree = true;
+        }
+    }
+
+    fn record_lost_copy(&mut self, node: usize, key: RecordKey, was_in_gap: bool) {
+        self.forget_refills(node, |lost| *lost == key);
+        if let Some((number, _)) = (0..)
+            .zip(&self.layout.record_keys)
+            .find(|(_, known)| **known == key)
+        {
+            self.causality.forget(node, number);
+            self.read_oracle.record_corruption(number, self.now);
+        }
+        let record = CorruptRecord {
+            corrupt_bytes: self.processes[node]
+                .disk
+                .synced(Table::Objects, &key.store_key()),
+            was_in_gap,
+            repaired_at: NOT_REPAIRED,
+        };
+        self.corruptions[node].records.insert(key, record);
+        self.corruptions[node].has_stale_tree = true;
+    }
+
+    /// Stops expecting that running refills bring the matching records to this node, or fetch them from it.
+    fn forget_refills(&mut self, node: usize, matches: impl Fn(&RecordKey) -> bool) {
+        self.corruptions[node]
+            .lost_records
+            .retain(|lost| !matches(&lost.key));
+        let lost = self
+            .corruptions
+            .iter_mut()
+            .flat_map(|corruption| &mut corruption.lost_records);
+        for lost in lost.filter(|lost| matches(&lost.key)) {
+            lost.copies.retain(|(holder, _)| *holder != node);
+        }
+    }
+
+    /// Tells the oracles that a node's data directory is incomplete until the node has been rebuilt.
+    pub(crate) fn record_directory_corruption(&mut self, node: usize) {
+        self.corruptions[node].rebuilt_at = Some(NOT_REPAIRED);
+        self.forget_refills(node, |_| true);
+        for (key, names) in (0..).zip(&self.layout.owner_names) {
+            if names.contains(&self.processes[node].name) {
+                self.read_oracle.record_corruption(key, self.now);
+            }
+        }
+    }
+
+    /// Records the repair time of each directory, gap and record that is intact again.
+    pub(super) fn record_repairs(&mut self) {
+        let now = self.now;
+        for (process, corruption) in self.processes.iter().zip(&mut self.corruptions) {
+            let Some(machine) = &process.machine else {
+                continue;
+            };
+            let disk = &process.disk;
+            // A joining node is rebuilt only after its ring change, and a lying disk goes unnoticed.
+            if corruption.rebuilt_at == Some(NOT_REPAIRED)
+                && self.rings.is_stable()
+                && !self.options.dir_faults.lying_disk
+                && machine.view().config().epoch == self.rings.newest().epoch
+                && machine.view().is_data_directory_trusted()
+                && disk.synced(Table::Meta, META_IN_PROGRESS_KEY).is_none()
+            {
+                corruption.rebuilt_at = Some(now);
+            }
+            let open = disk.gaps();
+            for (gap, repaired_at) in corruption
+                .gaps
+                .iter_mut()
+                .filter(|(_, at)| *at == NOT_REPAIRED)
+            {
+                if open.iter().any(|other| overlap(*gap, *other)) {
+                    continue;
+                }
+                *repaired_at = now;
+                // A record that was created within the gap stays suspect until it is recovered.
+                for (key, bytes) in disk.readable(Table::Objects) {
+                    if let Some(key) = RecordKey::parse(&key).filter(|key| contains(*gap, key))
+                        && format::decode(&key, &bytes).is_ok_and(|record| record.suspect)
+                    {
+                        let record = CorruptRecord {
+                            corrupt_bytes: Some(bytes),
+                            was_in_gap: true,
+                            repaired_at: NOT_REPAIRED,
+                        };
+                        corruption.records.insert(key, record);
+                    }
+                }
+            }
+            for (key, record) in corruption
+                .records
+                .iter_mut()
+                .filter(|(_, it)| it.repaired_at == NOT_REPAIRED)
+            {
+                let stored = disk.synced(Table::Objects, &key.store_key());
+                let is_intact =
+                    |bytes: &Bytes| format::decode(key, bytes).is_ok_and(|it| !it.suspect);
+                if (record.was_in_gap || stored != record.corrupt_bytes)
+                    && stored.as_ref().is_none_or(is_intact)
+                    && !open.iter().any(|gap| contains(*gap, key))
+                {
+                    record.repaired_at = now;
+                }
+            }
+            if corruption.has_stale_tree
+                && open.is_empty()
+                && !corruption.affects_record(now, |_| true)
+                && machine.view().is_tree_ready()
+                && merkle::check_against_store(process, now).is_ok()
+                && merkle::check_stored_tree(process, now).is_ok()
+            {
+                corruption.has_stale_tree = false;
+            }
+        }
+    }
+
+    /// Returns whether a node is alive, and its copy of a record, or its lack of one, can be trusted.
+    pub(crate) fn is_intact(&self, node: usize, key: &RecordKey) -> bool {
+        let corruption = self.corruptions[node].records.get(key);
+        corruption.is_none_or(|record| record.repaired_at != NOT_REPAIRED)
+            && !self.node_loss.dead.contains(&node)
+            && !self.is_in_gap(node, key)
+            && self.copy_on(node, key).is_none_or(|record| !record.suspect)
+    }
+
+    /// Returns whether a node's copy of a plain key was corrupted at any time from `since` on.
+    pub(crate) fn is_corrupt(&self, node: usize, key: u32, since: u64) -> bool {
+        let corruption = &self.corruptions[node];
+        let record = corruption
+            .records
+            .get(&self.layout.record_keys[index_of(key)]);
+        corruption.affects_directory(since)
+            || record.is_some_and(|record| since <= record.repaired_at)
+    }
+
+    /// Returns whether a node's Merkle trees may still include a corrupt copy of a plain key that it no
+    /// longer owns.
+    pub(crate) fn has_corruption_as_former_owner(&self, node: usize) -> bool {
+        let corruption = &self.corruptions[node];
+        let mut keys = self.layout.record_keys.iter().zip(&self.layout.owners);
+        corruption.has_stale_tree
+            && keys.any(|(key, owners)| {
+                corruption.records.contains_key(key) && !owners.contains(&node)
+            })
+    }
+
+    /// Returns whether corruption explains why a node lacks a write that it received at `since` or later.
+    pub(crate) fn exempts_copy(
+        &self,
+        guarantee: &'static str,
+        node: usize,
+        key: u32,
+        since: u64,
+    ) -> bool {
+        exempt_if(
+            self.is_corrupt(node, key, since),
+            guarantee,
+            "a copy was corrupted",
+        )
+    }
+
+    /// Returns whether a fault may have destroyed a node's copy of a write before it was acknowledged. A hint
+    /// counts only if it contained that write.
+    pub(super) fn exempts_acked_copy(&self, node: usize, index: OpIndex) -> bool {
+        let op = self.history.op(index);
+        let had_hint = self.corruptions[node].hints.iter().any(|(key, vector)| {
+            *key == self.layout.record_keys[index_of(op.key)]
+                && op.dots.iter().any(|dot| vector.covers(*dot))
+        });
+        exempt_if(
+            had_hint,
+            durability::GUARANTEE,
+            "a hint with the write was corrupted",
+        ) || self.exempts_copy(durability::GUARANTEE, node, op.key, op.started)
+    }
+
+    /// Returns when the latest write that `vector` covers was first sent. No node had this state earlier.
+    pub(super) fn latest_write_in(&self, key: u32, vector: &VersionVector) -> u64 {
+        let dots = self.history.dots[index_of(key)].iter();
+        let covered = dots.filter(|(dot, _)| vector.covers(**dot));
+        covered
+            .map(|(_, op)| self.history.op(*op).started)
+            .max()
+            .unwrap_or(0)
+    }
+
+    /// Returns whether corruption explains why a node's Merkle trees differ from its records.
+    pub(super) fn exempts_tree(&self, node: usize) -> bool {
+        let corruption = &self.corruptions[node];
+        let applies = corruption.has_stale_tree || corruption.affects_directory(self.now);
+        exempt_if(applies, merkle::GUARANTEE, "the disk was corrupted")
+    }
+
+    /// Returns whether corruption explains a missing or stray entry that belongs to a record that `matches`.
+    /// Repairing the record does not repair such entries.
+    pub(super) fn exempts_entry(
+        &self,
+        guarantee: &'static str,
+        node: usize,
+        matches: impl Fn(&RecordKey) -> bool,
+    ) -> bool {
+        let corruption = &self.corruptions[node];
+        let applies =
+            corruption.affects_record(0, matches) || corruption.affects_directory(self.now);
+        exempt_if(applies, guarantee, "the disk was corrupted")
+    }
+
+    /// Returns whether a lost directory explains a wrong response of `node` about the bulk-loaded bucket.
+    /// The request was sent in `epoch`.
+    pub(super) fn exempts_bulk_load(&self, node: usize, request: &Request, epoch: u64) -> bool {
+        let since = self.rings.adopted_at(epoch);
+        let is_lost = |node: &usize| self.corruptions[*node].affects_directory(since);
+        // A restored node uses its old configuration until it is fenced, and may form a quorum alone.
+        let needs_one = matches!(request, Request::Put(_))
+            || self
+                .bulk_loads
+                .oracle
+                .bucket()
+                .is_some_and(|bucket| bucket.r == 1);
+        let applies = is_lost(&node) || needs_one && self.tampered_dirs.iter().any(is_lost);
+        exempt_if(applies, bulk_loads::GUARANTEE, "a node has lost its data")
+    }
+}

@@ -1,0 +1,73 @@
+//! Passes each process's inputs and outputs to the quorum, clock, timestamp and GC oracles.
+
+use quorate_core::{message::Message, node::Node};
+use quorate_ring::NodeId;
+use quorate_wire::Response;
+
+use crate::{
+    clients::workload::{Attempt, Call},
+    oracle::{
+        CheckResult, clocks::ClockReadings, gc::GcFences, quorums::Coordinator,
+        timestamps::WriteArrivals,
+    },
+    simulated_node::Input,
+    world::World,
+};
+
+/// The oracles' per-process state, which is reset when the node restarts.
+#[derive(Debug, Default)]
+pub(crate) struct Observer {
+    pub(in crate::oracle) coordinator: Coordinator,
+    pub(in crate::oracle) clocks: ClockReadings,
+    pub(in crate::oracle) arrivals: WriteArrivals,
+    fences: GcFences,
+}
+
+impl World {
+    /// Records an input that a node is about to handle.
+    pub(crate) fn observe_input(&mut self, node: usize, input: &Input) {
+        let Some(machine) = self.processes[node].machine.take() else {
+            return;
+        };
+        let observer = &mut self.observers[node];
+        observer.coordinator.record_input(&machine, input, self.now);
+        if let Input::Message(from, message) = input {
+            observer.fences.record_received(*from, message);
+        }
+        if self.options.lww {
+            self.record_arrivals(node, &machine, input);
+        }
+        let result = self.check_cluster_time(node, &machine, input);
+        self.record_check(result);
+        self.processes[node].machine = Some(machine);
+    }
+
+    /// Checks a message that a node sends.
+    pub(crate) fn observe_message(
+        &mut self,
+        node: usize,
+        machine: &Node,
+        to: NodeId,
+        message: &Message,
+    ) -> CheckResult {
+        let me = self.processes[node].id;
+        self.observers[node]
+            .fences
+            .check_sent(me, machine.view().config(), message, self.now)?;
+        self.check_forwarded_quorum(node, machine, to, message)
+    }
+
+    /// Checks a node's response to a client.
+    pub(crate) fn observe_response(
+        &mut self,
+        node: usize,
+        machine: &Node,
+        attempt: &Attempt,
+        response: &Response,
+    ) -> CheckResult {
+        if let (Call::Read(_), Response::Got(reply)) = (&attempt.call, response) {
+            self.check_served_expiries(node, machine, reply)?;
+        }
+        self.check_quorum(node, machine, attempt, response)
+    }
+}
