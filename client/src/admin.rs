@@ -78,7 +78,7 @@ macro_rules! send_request {
         };
         let response = $admin
             .0
-            .call($request, $idempotency, None)
+            .send_request($request, $idempotency, None)
             .await
             .map_err(to_error)?;
         let $pattern = response else {

@@ -16,15 +16,15 @@
 //!
 //! let (me, peer) = (NodeId::of_name("n1"), NodeId::of_name("n2"));
 //! let (process, seed) = ((NodeUuid::new(1), 1), 7);
-//! let mut gossip = Gossip::new(Config::lan(), me, process, [peer], seed, Instant::START);
-//! assert_eq!(gossip.state(peer), Some(MemberState::Up));
+//! let mut gossip = Gossip::new(Config::for_lan(), me, process, [peer], seed, Instant::START);
+//! assert_eq!(gossip.member_state(peer), Some(MemberState::Up));
 //!
 //! // Advance the time, but discard all outgoing messages, so that the peer never responds.
 //! for _ in 0..1_000 {
 //!     gossip.handle_timeout(gossip.poll_timeout());
 //!     while gossip.poll_output().is_some() {}
 //! }
-//! assert_eq!(gossip.state(peer), Some(MemberState::Down));
+//! assert_eq!(gossip.member_state(peer), Some(MemberState::Down));
 //! ```
 
 mod config;

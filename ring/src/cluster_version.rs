@@ -55,6 +55,7 @@ impl fmt::Display for ClusterVersion {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the upgrade from release 0.3 has not been finalized. Run release 0.4 on every node, run its `quorate \
-     cluster finalize`, and then install this release"
+     cluster finalize`, and then install this release. Release 0.4 needs an empty data directory on a node \
+     that has only run this release"
 )]
 pub struct UpgradeNotFinalized;

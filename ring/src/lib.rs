@@ -12,17 +12,17 @@
 //! the preference lists.
 //!
 //! ```
-//! use quorate_ring::{Member, Partitions, Placement, Ring, Token};
+//! use quorate_ring::{Member, PartitionCount, Placement, Ring, Token};
 //!
 //! let members = (1..=5)
 //!     .map(|n| Member::new(&format!("n{n}"), &format!("10.0.0.{n}:7400"), "a", 1))
 //!     .collect::<Result<Vec<_>, _>>()?;
-//! let partitions = Partitions::new(256).expect("a power of two");
+//! let partitions = PartitionCount::new(256).expect("a power of two");
 //! let (seed, replicas) = (7, 3);
 //! let ring = Ring::initial(members, partitions, seed, replicas)?;
 //!
 //! // Three nodes own the key, and the other two are its fallbacks.
-//! let token = Token::of(seed, "carts", b"anna");
+//! let token = Token::for_key(seed, "carts", b"anna");
 //! let placement = Placement::new(replicas);
 //! assert_eq!(ring.owners(token, placement).len(), 3);
 //! assert_eq!(ring.fallbacks(partitions.of(token), placement).count(), 2);

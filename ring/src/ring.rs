@@ -2,7 +2,7 @@
 //!
 //! A key hashes to a token, and the tokens are divided into equal partitions, the virtual nodes. In each
 //! site, a partition has an ordered *preference list*, whose first N nodes store its keys. The module
-//! `assignment` builds these lists so that a membership change moves few partitions.
+//! `partition_assignment` builds these lists so that a membership change moves few partitions.
 //!
 //! A ring is immutable. Its successor has the next epoch and contains its hash. Nodes that compute
 //! a ring from the same arguments get the same bytes.

@@ -149,6 +149,7 @@ fn min_imbalance(ring: &Ring) -> f64 {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn growth_to_30_nodes_stays_balanced_with_few_moves() {
     println!(
         "| cluster | partitions | growth | fullest / mean at 30 \

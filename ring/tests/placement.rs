@@ -97,6 +97,7 @@ fn equal_weights_give_balanced_replicas_for_every_n() {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn ring_of_200_nodes_stays_balanced_after_leave() {
     let ring = initial_ring(equal_members(200), 65_536);
     check_distinct(&ring);

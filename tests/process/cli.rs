@@ -108,6 +108,7 @@ fn run_raw_args(dev: &DevCluster, args: &[&str], bytes: &[&[u8]]) -> String {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn binary_keys_can_be_written_listed_and_deleted() {
     let dev = DevCluster::shared_with_bucket("binary");
     let keys: [&[u8]; 4] = [b"caf\xe9", b"two\nlines", b"-dash", b"it's"];
@@ -246,7 +247,7 @@ fn failed_condition_on_strong_key_reports_cause() {
     dev.retry(&words("put causes-strong k v"));
     wait_for_error(
         &words("put causes-strong k v --if-absent"),
-        "exists already,",
+        "exists already;",
     );
     wait_for_error(
         &words("renew causes-strong k --ttl 1h --if-absent"),
@@ -343,6 +344,7 @@ fn concurrent_bucket_creation_succeeds_once() {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn quorum_requests_fail_with_two_of_three_nodes_down() {
     let dev = DevCluster::start();
     dev.ok(&["put", "default", "k", "v", "--w", "3"]);
@@ -453,6 +455,7 @@ fn dev_start_is_idempotent_and_keeps_data() {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn import_export_and_shell_process_each_line() {
     // Bursts of requests would delay the other tests on the shared cluster.
     let dev = DevCluster::with_nodes(1);
@@ -523,6 +526,7 @@ fn import_export_and_shell_process_each_line() {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn get_wait_wakes_on_write_delete_and_expiry() {
     let dev = DevCluster::shared_with_bucket("awaited");
     dev.fails(4, "unknown_outcome", &words("get awaited k --wait 100ms"));

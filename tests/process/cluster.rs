@@ -72,6 +72,7 @@ async fn client_reconnects_after_node_restart() {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn anti_entropy_updates_restarted_node_without_reads() {
     const KEYS: u64 = 200;
     let dev = DevCluster::start();

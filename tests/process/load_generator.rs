@@ -39,6 +39,7 @@ fn short_bench_run_verifies_and_writes_report() {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn bench_measures_http_and_redis_without_leaking_token() {
     let dev = DevCluster::start();
     let token = dev.token();

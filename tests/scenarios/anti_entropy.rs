@@ -82,6 +82,7 @@ fn anti_entropy_repairs_writes_missed_in_network_partition() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn anti_entropy_repairs_rolled_back_records() {
     let mut cluster = cluster_with_1000_keys(22);
     for key in 0..50 {
@@ -111,6 +112,7 @@ fn anti_entropy_repairs_rolled_back_records() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn anti_entropy_restores_silently_lost_records() {
     let mut cluster = cluster_with_1000_keys(23);
     for key in 0..50 {
@@ -183,6 +185,7 @@ fn converged_replicas_exchange_no_keys() {
 
 /// Reads and anti-entropy skip a former owner, so only its scrub can detect that the record is missing.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn scrub_corrects_merkle_tree_of_former_owner() {
     let mut options = Options::fault_free(923);
     options.anti_entropy.audit_pause = Duration::from_secs(40);

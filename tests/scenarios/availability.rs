@@ -26,6 +26,7 @@ fn owners(cluster: &TestCluster) -> [usize; 3] {
 /// A replica that is low on disk space must not coordinate a put. Another replica does, whichever node
 /// receives the request.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn write_is_coordinated_by_replica_with_disk_space() {
     let mut cluster = new_cluster(500, 5, false);
     let owners = owners(&cluster);
@@ -74,6 +75,7 @@ fn sloppy_write_succeeds_right_after_all_replicas_crash() {
 
 /// All replicas of a key crash together, and the client sends the same write through each remaining node.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn retried_sloppy_write_succeeds_right_after_all_replicas_crash() {
     let mut cluster = new_cluster(513, 5, true);
     let owners = owners(&cluster);

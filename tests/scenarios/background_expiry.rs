@@ -83,6 +83,7 @@ fn values_read(cluster: &TestCluster) -> usize {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn expiry_and_gc_read_only_due_records() {
     let mut cluster = cluster_with_bucket(610, Mode::Siblings);
     put(&mut cluster, 0..200, None);
@@ -104,6 +105,7 @@ fn expiry_and_gc_read_only_due_records() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn values_expire_after_restart_with_one_owner_down() {
     for mode in [Mode::Siblings, Mode::Strong] {
         let mut cluster = cluster_with_bucket(611, mode);
@@ -133,6 +135,7 @@ fn values_expire_after_restart_with_one_owner_down() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn due_work_rows_follow_ring_change_and_bucket_drop() {
     let mut cluster = cluster_with_bucket(612, Mode::Siblings);
     put(&mut cluster, 0..40, Some(86_400_000));

@@ -42,6 +42,7 @@ fn send_batch(cluster: &mut TestCluster, node: usize, puts: &[OpIndex]) -> Vec<R
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn batch_shares_frames_and_conflict_fails_only_its_key() {
     let (mut cluster, puts) = cluster_and_puts(1);
     cluster.put(1, 7, None);
@@ -84,6 +85,7 @@ fn put_after_read_of_absent_key_skips_disk_read() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn put_retries_after_crash_in_write_batch_apply_each_key_once() {
     for ms in [2, 4, 50] {
         let (mut cluster, puts) = cluster_and_puts(ms);

@@ -91,6 +91,7 @@ fn concurrent_bucket_creation_gives_one_conflict() {
 /// In a partition, only the majority can create a bucket. The
 /// minority learns of it afterwards.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn bucket_creation_needs_majority() {
     let mut cluster = with_long_timeouts(376, 0);
     for (minority, majority) in [3, 4]

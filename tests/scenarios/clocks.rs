@@ -18,6 +18,7 @@ fn lww_cluster(seed: u64) -> TestCluster {
 /// A node whose clock is an hour ahead must not use it for last-write-wins timestamps, or
 /// its writes would win for an hour. A node whose clock is behind must not lose its own writes.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn lww_order_ignores_one_skewed_clock() {
     for (seed, wrong) in [(60, HOUR_MS), (61, -HOUR_MS), (62, 24 * HOUR_MS)] {
         let mut cluster = lww_cluster(seed);
@@ -41,6 +42,7 @@ fn lww_order_ignores_one_skewed_clock() {
 /// only keys written meanwhile keep future timestamps, and they stay readable and writable even without a
 /// context. Other keys get correct timestamps, including after a restart.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn temporary_clock_jump_affects_only_keys_written_during_it() {
     let mut cluster = lww_cluster(63);
     cluster.world.set_clocks(24 * HOUR_MS);
@@ -135,6 +137,7 @@ fn expiry_does_not_resurrect_overwritten_value() {
 
 /// A node may issue timestamps only after persisting an upper bound for them, its timestamp lease.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn first_write_after_restart_waits_for_timestamp_lease() {
     let mut cluster = lww_cluster(70);
     let a = cluster.owner(KEY, 0);
@@ -150,6 +153,7 @@ fn first_write_after_restart_waits_for_timestamp_lease() {
 
 /// The later write must win: the client may have abandoned the delayed one and written through another node.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn write_delayed_by_timestamp_lease_loses_to_later_write() {
     let mut options = Options::fault_free(71);
     options.lww = true;

@@ -174,6 +174,7 @@ impl CounterFixture {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn stale_replica_does_not_resurrect_expired_count() {
     let mut hits = CounterFixture::new(20_000);
     let away = hits.owners[2];
@@ -186,6 +187,7 @@ fn stale_replica_does_not_resurrect_expired_count() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn deleted_counter_restarts_with_current_ttl() {
     for old_ttl_ms in [0, 3_600_000] {
         let mut hits = CounterFixture::new(old_ttl_ms);
@@ -232,6 +234,7 @@ fn only_creating_increment_may_set_counter_expiry() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn fallback_forwards_increment_to_reachable_owner() {
     let mut hits = CounterFixture::new(0);
     // Cut off from the owners, the first fallback increments locally, but the second forwards to the first.
@@ -249,6 +252,7 @@ fn fallback_forwards_increment_to_reachable_owner() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn fallback_reuses_its_counter_shard_while_links_flap() {
     let mut hits = CounterFixture::new(0);
     for _ in 0..4 {
@@ -259,6 +263,7 @@ fn fallback_reuses_its_counter_shard_while_links_flap() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn hints_stored_on_fallback_add_no_counter_shards() {
     let mut hits = CounterFixture::new(0);
     hits.increment_on_fallbacks();
@@ -278,6 +283,7 @@ fn hints_stored_on_fallback_add_no_counter_shards() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn node_at_shard_limit_forwards_increment() {
     let mut hits = CounterFixture::new(0);
     let owner = hits.owners[0];
@@ -324,6 +330,7 @@ fn former_owner_shard_is_compacted_without_write_or_scrub() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn fast_clock_delays_counter_compaction_only_if_unconfirmed() {
     let mut options = Options::fault_free(1);
     options.limits.tombstone_age = Duration::from_secs(5);

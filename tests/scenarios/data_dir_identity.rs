@@ -27,6 +27,7 @@ fn is_uuid_in_ring(world: &World, node: usize) -> bool {
 /// A member with an empty data directory counts towards write quorums immediately, but towards read quorums
 /// only after it has refetched its data from the other owners.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn wiped_node_is_excluded_from_read_quorums_until_rebuilt() {
     let mut cluster = TestCluster::new(39);
     let a = cluster.owner(KEY, 0);
@@ -66,6 +67,7 @@ fn wiped_node_is_excluded_from_read_quorums_until_rebuilt() {
 /// A data directory that is restored to an earlier state gets a new UUID, so that its node never reuses a
 /// dot. The node keeps the restored records, and merges them as usual.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn rolled_back_data_dir_reuses_no_dot() {
     let mut cluster = TestCluster::new(48);
     let a = cluster.owner(KEY, 0);
@@ -93,6 +95,7 @@ fn rolled_back_data_dir_reuses_no_dot() {
 /// A node that starts on a copy of another member's data directory must take a new
 /// UUID for it.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn cloned_data_dir_gets_new_uuid() {
     let mut cluster = TestCluster::new(7);
     let a = cluster.owner(KEY, 0);
@@ -114,6 +117,7 @@ fn cloned_data_dir_gets_new_uuid() {
 /// Node `c` is isolated while node `b` replaces its lost data directory and restarts. Then `c` learns of the
 /// new directory only from `b` itself. It must accept the directory, and count acknowledgements from `b`.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn reopened_new_data_dir_is_accepted_by_returning_member() {
     let mut cluster = TestCluster::new(390);
     let a = cluster.owner(KEY, 0);
@@ -145,6 +149,7 @@ fn reopened_new_data_dir_is_accepted_by_returning_member() {
 /// When a node's peers report a later incarnation of its data directory, the node must treat the directory as
 /// rolled back and give it a new UUID.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn rollback_of_isolated_node_is_detected_after_heal() {
     let mut cluster = TestCluster::new(77);
     let a = cluster.owner(KEY, 0);
@@ -174,6 +179,7 @@ fn rollback_of_isolated_node_is_detected_after_heal() {
 
 /// A wiped node does not vote on the configuration, so the majority's earlier decisions are preserved.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn wiping_each_node_in_turn_loses_no_data() {
     let mut cluster = TestCluster::new(78);
     let a = cluster.owner(KEY, 0);

@@ -133,6 +133,7 @@ fn remove(cluster: &mut TestCluster, seen: GetReply) {
 
 /// An add's first attempt reaches only an isolated node. The others apply its retry, and then a remove.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn delayed_add_attempt_does_not_revive_removed_set_member() {
     for earlier in [1, 10] {
         let mut cluster = with_bucket(Mode::Siblings, true);

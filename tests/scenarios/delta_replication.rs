@@ -126,6 +126,7 @@ fn with_stale_replica(seed: u64) -> (TestCluster, Option<ReadContext>) {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn replica_without_delta_base_gets_full_record_after_ack() {
     let (mut cluster, seen) = with_stale_replica(3);
     let [a, _, c] = owners(&cluster);
@@ -145,6 +146,7 @@ fn replica_without_delta_base_gets_full_record_after_ack() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn quorum_replica_without_delta_base_gets_full_record() {
     let (mut cluster, seen) = with_stale_replica(4);
     let [a, b, c] = owners(&cluster);
@@ -162,6 +164,7 @@ fn quorum_replica_without_delta_base_gets_full_record() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn delta_carries_replaced_op_ids_unknown_to_replicas() {
     let mut cluster = TestCluster::new(5);
     let [a, b, c] = owners(&cluster);
@@ -299,6 +302,7 @@ fn strong_write_delta_contains_only_new_operations() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn corrupt_chunk_is_repaired_and_replaced_chunk_is_deleted() {
     let mut cluster = TestCluster::new(7);
     let [a, b, _] = owners(&cluster);
@@ -330,6 +334,7 @@ fn corrupt_chunk_is_repaired_and_replaced_chunk_is_deleted() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn in_flight_write_restores_lost_chunks() {
     let mut cluster = TestCluster::new(8);
     let [a, ..] = owners(&cluster);

@@ -221,6 +221,7 @@ impl DocumentFixture {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn fallbacks_accept_patch_while_all_owners_are_unreachable() {
     let mut fixture = DocumentFixture::with(Options {
         sloppy: true,
@@ -248,6 +249,7 @@ fn fallbacks_accept_patch_while_all_owners_are_unreachable() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn sites_merge_patches_and_keep_conflict_until_field_is_written() {
     let mut fixture = DocumentFixture::partitioned_sites(json!({"home": {"zip": 1}}));
     fixture.patch(
@@ -271,6 +273,7 @@ fn sites_merge_patches_and_keep_conflict_until_field_is_written() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn delete_keeps_concurrently_written_fields() {
     let mut fixture =
         DocumentFixture::partitioned_sites(json!({"name": "Ada", "home": {"zip": 1}}));
@@ -306,6 +309,7 @@ fn put_with_context_changes_only_edited_fields() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn patch_retry_in_other_site_resurrects_no_fields() {
     let mut fixture = DocumentFixture::partitioned_sites(json!({}));
     let retry = fixture.patch(EU, json!({"a": 1, "b": 1, "c": 1}));
@@ -338,6 +342,7 @@ fn resent_patch_replaces_earlier_patch_from_fast_clock() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn strict_resent_patch_wins_despite_older_op_id() {
     let mut fixture = DocumentFixture::partitioned_sites(json!({}));
     let clock_ms = unix_ms(fixture.cluster.world.now) - 5_000;
@@ -358,6 +363,7 @@ fn strict_resent_patch_wins_despite_older_op_id() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn crossing_patch_retries_keep_field_value() {
     let mut fixture = DocumentFixture::partitioned_sites(json!({}));
     let first = fixture.patch(EU, json!({"a": 1}));
@@ -371,6 +377,7 @@ fn crossing_patch_retries_keep_field_value() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn oversized_merged_document_can_be_read_and_shrunk() {
     let mut fixture = DocumentFixture::partitioned_sites(json!({}));
     let text = "x".repeat(BYTES_MAX as usize * 2 / 5);
@@ -394,6 +401,7 @@ fn oversized_merged_document_can_be_read_and_shrunk() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn index_follows_winning_field_value() {
     let mut fixture = DocumentFixture::partitioned_sites(json!({}));
     fixture.patch(EU, json!({"city": "Bergen"}));
@@ -408,6 +416,7 @@ fn index_follows_winning_field_value() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn waiter_and_feed_report_merge_that_only_adds_conflict() {
     let mut fixture = DocumentFixture::partitioned_sites(json!({}));
     fixture.patch(US, json!({"city": "Bergen"}));
@@ -472,6 +481,7 @@ fn patch_keeps_expiry_and_revives_no_expired_field() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn gc_purges_deleted_and_expired_documents_but_not_empty_ones() {
     let mut fixture = DocumentFixture::strict_quorums();
     for (last, ttl_ms, holders) in [
@@ -497,6 +507,7 @@ fn gc_purges_deleted_and_expired_documents_but_not_empty_ones() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn all_sites_write_reads_from_all_sites_first() {
     for is_conditional in [false, true] {
         let mut fixture = DocumentFixture::partitioned_sites(json!({"a": 1}));

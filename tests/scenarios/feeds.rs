@@ -135,6 +135,7 @@ fn snapshot_cursor(cluster: &mut TestCluster) -> Bytes {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn feed_reports_delete_after_tombstone_gc() {
     let mut cluster = with_long_timeouts(3, HOUR_MS);
     let cursor = snapshot_cursor(&mut cluster);
@@ -487,6 +488,7 @@ fn feed_reads_changed_key_from_owner_that_logged_it() {
 
 /// The rebuilt node's restart count is lower than before, and no other reachable replica has the write.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn feed_reads_log_of_rebuilt_node_from_start() {
     let mut cluster = with_long_timeouts(12, HOUR_MS);
     let ([a, b, c], node) = owners_and_other(&cluster);

@@ -53,6 +53,7 @@ fn put_and_delete(cluster: &mut TestCluster) {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn gc_purges_tombstone_when_all_owners_agree() {
     let mut cluster = eager_gc_cluster(330);
     put_and_delete(&mut cluster);
@@ -89,6 +90,7 @@ fn gc_waits_for_down_owner_and_resurrects_nothing() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn gc_waits_for_down_non_owner() {
     let mut cluster = eager_gc_cluster(332);
     let owners: Vec<usize> = (0..3)
@@ -151,6 +153,7 @@ fn deleted_key_stays_hidden_while_slow_disk_purges_tombstone() {
 
 /// A key's tombstone is purged, and the key is recreated. Then a message sent before the purge arrives.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn late_message_after_gc_does_not_resurrect_value() {
     let mut cluster = eager_gc_cluster(333);
     let a = cluster.owner(KEY, 0);
@@ -192,6 +195,7 @@ fn late_message_after_gc_does_not_resurrect_value() {
 
 /// The commit of a garbage collection round reaches only one owner. The others purge the tombstone later.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn partially_committed_gc_completes_later() {
     let mut cluster = eager_gc_cluster(334);
     let b = cluster.owner(KEY, 1);
@@ -332,6 +336,7 @@ fn gc_waits_for_former_member_with_hint() {
 /// A restore from a backup makes the version numbers of strong keys start from a very high minimum. Garbage
 /// collection of such keys must still work, and their versions must keep rising.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn strong_versions_above_floor_keep_increasing_across_gc() {
     const FLOOR: u64 = 1 << 50;
     let bucket = "locks";

@@ -50,6 +50,7 @@ fn total_hints(cluster: &TestCluster) -> usize {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn full_disk_replicas_get_hints_only_if_quorum_needs_them() {
     let mut cluster = TestCluster::with_options(sloppy_options(103));
     let [a, b, c] = owners(&cluster);
@@ -71,6 +72,7 @@ fn full_disk_replicas_get_hints_only_if_quorum_needs_them() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn write_is_readable_with_one_replica_dead_and_one_full() {
     let mut cluster = TestCluster::with_options(sloppy_options(103));
     let [a, full, dead] = owners(&cluster);
@@ -90,6 +92,7 @@ fn write_is_readable_with_one_replica_dead_and_one_full() {
 /// A fallback has no state for a key after it has delivered and deleted its hint. If it coordinates another
 /// write to that key, it must use a new actor epoch, so that no dot is reused.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn fallback_reuses_no_dot_after_handoff() {
     let mut cluster = TestCluster::with_options(sloppy_options(104));
     let [a, b, c] = owners(&cluster);
@@ -115,6 +118,7 @@ fn fallback_reuses_no_dot_after_handoff() {
 /// While a coordinating fallback waits for the last acknowledgement, it delivers its own hint, and a replica
 /// that has acknowledged loses its disk. The write succeeds, and survives on the two remaining copies.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn write_survives_hint_delivery_and_disk_loss_before_last_ack() {
     let mut options = sloppy_options(105);
     options.nodes = 4;
@@ -191,6 +195,7 @@ fn hundred_handoff_cycles_lose_no_write() {
 
 /// A fallback that has no space rejects new hints instead of evicting acknowledged ones.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn full_fallback_rejects_new_hints_and_keeps_old_ones() {
     let mut options = sloppy_options(114);
     options.limits.hint_bytes_max = 1;
@@ -220,6 +225,7 @@ fn full_fallback_rejects_new_hints_and_keeps_old_ones() {
 /// An owner that dies before it has synced a delivered hint loses it, and must get
 /// it again.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn hint_is_kept_until_owner_has_synced_it() {
     let mut cluster = TestCluster::with_options(sloppy_options(116));
     let [a, b, c] = owners(&cluster);
@@ -271,6 +277,7 @@ fn hints_are_delivered_after_restart_without_traffic() {
 
 /// A write fails if it forbids fallbacks and too few replicas are up, or if fewer than `pw` owners are up.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn strict_and_pw_writes_fail_instead_of_using_fallbacks() {
     let mut cluster = TestCluster::with_options(sloppy_options(118));
     let [a, b, c] = owners(&cluster);
@@ -289,6 +296,7 @@ fn strict_and_pw_writes_fail_instead_of_using_fallbacks() {
 /// A fallback that was paused while it delivered hints deletes no newer hint when
 /// it resumes.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn resumed_fallback_does_not_delete_newer_hint() {
     let mut cluster = TestCluster::with_options(sloppy_options(144));
     let [a, b, c] = owners(&cluster);
@@ -317,6 +325,7 @@ fn resumed_fallback_does_not_delete_newer_hint() {
 /// delivered. Only a hint can repair the record, so recovery must fetch hints as well as the other owners'
 /// copies.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn corrupt_record_is_recovered_from_hints_for_other_owners() {
     let mut options = sloppy_options(255);
     options.limits.cache_bytes_max = 0; // Read from the disk each time.

@@ -88,6 +88,7 @@ mod zones;
 const KEY: u32 = 0;
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn concurrent_writes_become_siblings_until_merged() {
     let mut cluster = TestCluster::new(1);
     let a = cluster.owner(KEY, 0);
@@ -103,6 +104,7 @@ fn concurrent_writes_become_siblings_until_merged() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn stale_context_replaces_only_versions_it_covers() {
     let mut cluster = TestCluster::new(2);
     let a = cluster.owner(KEY, 0);
@@ -276,6 +278,7 @@ fn future_clock_does_not_block_later_overwrite() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn acked_writes_survive_power_loss_on_all_nodes() {
     let mut cluster = TestCluster::new(10);
     let a = cluster.owner(KEY, 0);

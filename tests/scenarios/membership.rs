@@ -43,6 +43,7 @@ fn change_address(cluster: &mut TestCluster, node: usize, address: &str) {
 
 /// A member that restarts at a new address keeps its data. All nodes find it, even after their own restart.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn member_is_found_at_new_address() {
     let mut cluster = TestCluster::new(61);
     let a = cluster.owner(KEY, 0);
@@ -80,6 +81,7 @@ fn member_is_found_at_new_address() {
 
 /// Two members that move at the same time find each other through the others.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn members_changing_address_together_find_each_other() {
     let mut cluster = TestCluster::new(62);
     let a = cluster.owner(KEY, 0);
@@ -100,6 +102,7 @@ fn members_changing_address_together_find_each_other() {
 /// All nodes forget a pending member that has long been dead, including a node that was itself down. The
 /// member can later join again.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn dead_pending_member_is_eventually_forgotten() {
     let mut options = Options::fault_free(63);
     options.spare = 1;
@@ -150,6 +153,7 @@ fn dead_pending_member_is_eventually_forgotten() {
 /// Gray failure: reads contact a slow replica last. Once it is fast again, they return to it, even though no
 /// read needed it in the meantime.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn slow_replica_is_read_last_until_it_recovers() {
     let mut cluster = TestCluster::new(64);
     let a = cluster.owner(KEY, 0);
@@ -221,6 +225,7 @@ fn ready_node_serves_quorum_reads() {
 
 /// Configuration files always list the initial members. Reviving a removed one would block GC for a week.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn restart_does_not_revive_removed_initial_member() {
     let mut options = Options::fault_free(64);
     options.spare = 1;

@@ -8,6 +8,7 @@ const KEY: u32 = 0;
 
 /// A context is rejected if it was modified or belongs to another key.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn forged_context_is_rejected() {
     let mut cluster = TestCluster::new(50);
     let a = cluster.owner(KEY, 0);
@@ -34,6 +35,7 @@ fn forged_context_is_rejected() {
 
 /// Above the limit, a bucket accepts only writes that reduce the number of siblings.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn sibling_limit_rejects_only_writes_that_add_siblings() {
     let mut cluster = TestCluster::new(43);
     let a = cluster.owner(KEY, 0);
@@ -56,6 +58,7 @@ fn sibling_limit_rejects_only_writes_that_add_siblings() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn write_rejected_as_overloaded_is_not_applied() {
     let mut options = Options::fault_free(46);
     options.limits.requests_max = 2;

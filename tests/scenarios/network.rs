@@ -7,6 +7,7 @@ const KEY: u32 = 0;
 
 /// Two acknowledgements from one node count once.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn duplicated_acks_count_once() {
     let mut options = Options::fault_free(18);
     options.net.duplicate = 1_000_000;
@@ -49,6 +50,7 @@ fn lost_ack_gives_unknown_outcome_and_retry_applies_once() {
 
 /// A coordinator that is paused in the middle of a write must not undo a newer write when it resumes.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn resumed_coordinator_does_not_undo_newer_write() {
     let mut cluster = TestCluster::new(44);
     let a = cluster.owner(KEY, 0);

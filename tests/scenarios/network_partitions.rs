@@ -93,6 +93,7 @@ fn sloppy_requests_are_fast_three_seconds_into_network_partition() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn read_at_start_of_network_partition_succeeds() {
     let (mut cluster, old) = filled_cluster(610);
     let [a, b, c] = owners(&cluster, 0);
@@ -103,6 +104,7 @@ fn read_at_start_of_network_partition_succeeds() {
 
 /// A delete removes only what its client has seen, so a hinted tombstone does not prove the key is gone.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn hinted_tombstone_does_not_prove_key_absent() {
     let (mut cluster, old) = filled_cluster(611);
     let owners = owners(&cluster, 0);
@@ -123,6 +125,7 @@ fn hinted_tombstone_does_not_prove_key_absent() {
 /// Nodes that restart in a minority cannot register their data directories, but must still serve sloppy
 /// reads. Covers keys with one and with two replicas on the restarted nodes.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn replicas_restarted_in_minority_serve_sloppy_reads() {
     let (mut cluster, old) = filled_cluster(617);
     let side = [4, 5];
@@ -150,6 +153,7 @@ fn replicas_restarted_in_minority_serve_sloppy_reads() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn isolated_node_rejects_quorum_requests_immediately() {
     let (mut cluster, old) = filled_cluster(612);
     let alone = cluster.owner(0, 0);
@@ -211,6 +215,7 @@ fn lock_request(key: &str, id: u128) -> Request {
 /// Node 2 reaches all nodes, so all its requests succeed, even though some owners lack a majority. Requests
 /// through the other nodes succeed or are rejected, but never wait.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn strong_requests_do_not_wait_for_unreachable_owners() {
     let (mut cluster, _) = filled_cluster(614);
     cluster.fill_bucket(0, LOCK_BUCKET, 3, 1);
@@ -262,6 +267,7 @@ fn rejected_proposer_does_not_wait_for_unreachable_owner() {
 /// An isolated node starts with a skewed clock, and then reconnects to its peers one by one. Meanwhile it
 /// receives requests for free locks if its clock is behind, and for held locks if its clock is ahead.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn skewed_clock_never_grants_lock_twice() {
     for (seed, wrong_ms) in [(615, -120_000), (616, 120_000)] {
         let mut cluster = TestCluster::with_options(Options {

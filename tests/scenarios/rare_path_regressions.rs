@@ -81,6 +81,7 @@ fn last_replica_with_low_disk_forwards_write_to_fallback() {
 
 /// A sloppy read that succeeds while a replica is down must also succeed while that replica is rebuilding.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn sloppy_read_uses_fallback_for_rebuilding_replica() {
     let (mut cluster, [a, b, c]) = cluster_and_replicas(603, true);
     let (op, _) = cluster.put(a, KEY, None);
@@ -198,6 +199,7 @@ fn join_resumes_transfers_after_restart() {
 /// discovers that it had left, and quarantines its records. Writes that were postponed until the new ring
 /// must be stored only after that quarantine.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn rejoining_node_does_not_quarantine_postponed_writes() {
     let mut options = Options::fault_free(607);
     options.nodes = 4;
@@ -234,6 +236,7 @@ fn rejoining_node_does_not_quarantine_postponed_writes() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn coordinator_turned_replica_does_not_count_own_hint_as_primary() {
     let (mut cluster, replicas) = cluster_and_replicas(640, true);
     let others: Vec<_> = (0..5).filter(|node| !replicas.contains(node)).collect();

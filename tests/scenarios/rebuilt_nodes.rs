@@ -28,6 +28,7 @@ fn with_rebuilt_node(mut options: Options) -> TestCluster {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn rebuilt_node_stores_acked_writes_and_pulls_new_ranges() {
     let mut cluster = with_rebuilt_node(Options::fault_free(1));
     for key in 0..KEYS {

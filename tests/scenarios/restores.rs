@@ -140,6 +140,7 @@ impl RestoreFixture {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn restore_needs_current_context_and_applies_once() {
     for mode in EVENTUAL_MODES.into_iter().chain([Mode::Strong]) {
         let mut key = RestoreFixture::new(
@@ -188,6 +189,7 @@ fn restore_needs_current_context_and_applies_once() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn identical_restores_across_network_partition_apply_once() {
     for mode in EVENTUAL_MODES {
         let sites = SiteOptions::of(&[3, 3], "eu=3,us=3", "eu=3");
@@ -218,6 +220,7 @@ fn identical_restores_across_network_partition_apply_once() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn batched_restore_applies_once_when_retried() {
     for mode in EVENTUAL_MODES.into_iter().chain([Mode::Strong]) {
         let mut key = RestoreFixture::new(

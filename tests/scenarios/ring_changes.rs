@@ -296,6 +296,7 @@ fn split_network(cluster: &mut TestCluster, side: &[usize]) {
 /// Operators commit different ring changes on the two sides of a partition. The majority's change succeeds,
 /// the minority's fails with an error, and the ring history does not fork.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn only_majority_side_commits_ring_change_in_network_partition() {
     let mut cluster = with_spares(37);
     let lost = cluster.stage(0, &[(NodeChange::Weight, 0)]);
@@ -402,6 +403,7 @@ fn ring_change_vote_survives_voter_restart() {
 
 /// Replaces the owner at each position of the preference list in turn. Reads always return the last write.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn reads_see_latest_write_while_each_owner_is_replaced() {
     let mut options = Options::fault_free(14);
     options.nodes = 3;
@@ -476,6 +478,7 @@ fn leave_until_switched(cluster: &mut TestCluster, leaver: usize) {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn leaving_node_deletes_record_corrupted_after_transfer() {
     let mut cluster = with_spares(31);
     check_all_keys(&mut cluster, &[0, 1, 2]);

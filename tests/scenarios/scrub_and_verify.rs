@@ -48,6 +48,7 @@ fn verify(cluster: &mut TestCluster) -> Vec<ReplicaDifference> {
 
 /// Cached reads hide corruption on disk, but a scrub bypasses the cache.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn scrub_finds_corruption_hidden_by_cache() {
     let mut cluster = without_background_repair(71);
     let a = cluster.owner(KEY, 0);
@@ -70,6 +71,7 @@ fn scrub_finds_corruption_hidden_by_cache() {
 
 /// A scrub requested while another pass is running is fulfilled only by a new, complete pass.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn overlapping_scrub_requests_are_all_fulfilled() {
     let mut cluster = without_background_repair(72);
     let a = cluster.owner(KEY, 0);

@@ -34,6 +34,7 @@ fn session_read_never_returns_older_value() {
 
 /// A deleted key stays deleted for a reader that has seen the delete.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn session_read_never_returns_deleted_value() {
     let mut cluster = TestCluster::new(62);
     let a = cluster.owner(KEY, 0);

@@ -257,6 +257,7 @@ fn assert_catches_up(mut cluster: TestCluster) {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn site_lag_survives_restart_during_network_partition() {
     let mut cluster = two_sites();
     cluster.wait(60_000);
@@ -339,6 +340,7 @@ fn remove_lost_site(phase: Phase) {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn site_removal_can_be_repeated_after_another_node_dies() {
     let mut options = sized_options(&[5, 3], "eu=3,us=3", "eu=3,us=2");
     options.strong.clients = 1;
@@ -435,6 +437,7 @@ fn all_sites_read_sees_unreplicated_remote_write() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn delayed_relay_write_does_not_resurrect_purged_value() {
     let mut cluster = eager_gc_cluster();
     let first = cluster.owner(0, 0);
@@ -479,6 +482,7 @@ fn hints_are_never_stored_in_remote_site() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn transfer_to_new_site_skips_buckets_not_placed_there() {
     let mut options = options("eu=3", "eu=3");
     options.strong.clients = 1;
@@ -507,6 +511,7 @@ fn strong_write_in_network_partition_needs_site_with_most_owners() {
 
 /// The partitioned site cannot distinguish an abort from a forced commit that moved its strong keys away.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn site_that_missed_abort_rejects_strong_writes_until_heal() {
     let mut options = sized_options(&[4, 3], "eu=3,us=3", "us=3");
     options.strong.clients = 1;
@@ -552,6 +557,7 @@ fn strong_writes_in_home_site_stay_local_after_remote_write() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn node_reports_quorum_availability_per_bucket() {
     let has_quorum = |cluster: &TestCluster, bucket| {
         [EU, US].map(|node| {

@@ -29,6 +29,7 @@ fn snapshot_then_gc(cluster: &mut TestCluster, position: usize) -> DiskImage {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn data_dir_from_before_gc_is_quarantined() {
     let mut cluster = eager_gc_cluster(480);
     let a = cluster.owner(KEY, 0);
@@ -93,6 +94,7 @@ fn data_dir_from_before_gc_never_serves_purged_keys() {
 /// A node starts on a copy of another owner's data directory from before a garbage
 /// collection.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn cloned_data_dir_from_before_gc_is_quarantined() {
     let mut cluster = eager_gc_cluster(482);
     let b = cluster.owner(KEY, 1);
@@ -133,6 +135,7 @@ fn crash_during_quarantine_resurrects_no_keys() {
 /// A write is not lost if one of its acknowledgements came from a restored data directory that the
 /// cluster later rejects as too old.
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn write_survives_ack_from_data_dir_quarantined_later() {
     let mut cluster = eager_gc_cluster(484);
     let a = cluster.owner(KEY, 0);

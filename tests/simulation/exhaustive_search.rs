@@ -59,6 +59,7 @@ fn retry_on_other_node_applies_once_in_all_short_histories() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn search_finds_double_apply_if_retries_get_new_timestamps() {
     let reports = model_check::retries_with_new_timestamps(8);
     let violation = reports.violation().expect("a late request wins");

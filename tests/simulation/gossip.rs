@@ -145,6 +145,7 @@ fn false_alarms_with_starved_nodes(config: Config) -> (usize, usize) {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn cpu_starved_nodes_cause_few_false_suspicions() {
     let with = false_alarms_with_starved_nodes(Config::for_lan());
     let without = false_alarms_with_starved_nodes(Config {

@@ -7,19 +7,83 @@ use super::{assert_no_problems, links::find_markdown, root, sources};
 /// Each word or phrase, and what to write instead. Plurals count too.
 const RETIRED: &[(&str, &str)] = &[
     ("abroad", "in a remote site"),
+    ("answer", "response"),
+    ("answered", "responded"),
+    ("answering", "responding"),
+    ("damage", "corruption"),
+    ("damaged", "corrupt"),
+    ("excuse", "exemption"),
+    ("excused", "exempted"),
+    ("founder", "initial member"),
+    ("founding", "initial"),
     ("keeper", "maintenance thread"),
+    ("lane", "connection"),
     ("mend", "repair"),
     ("mended", "repaired"),
+    ("mint", "allocate"),
+    ("minted", "allocated"),
+    ("minter", "dot allocator"),
+    ("out of reach", "unreachable"),
+    ("outline", "metadata-only record"),
     ("parcel", "batch"),
     ("patience", "timeout"),
+    ("piece", "chunk"),
     ("planted bug", "mutant"),
     ("processor time", "CPU time"),
     ("rang", "notified"),
     ("ration", "quota"),
+    ("refusal", "rejection"),
+    ("refuse", "reject"),
+    ("refused", "rejected"),
+    ("refusing", "rejecting"),
     ("ringer", "notifier"),
+    ("stamp", "timestamp"),
+    ("stamped", "timestamped"),
+    ("story", "test cluster"),
     ("stranger", "unauthenticated client"),
     ("surroundings", "host status"),
+    ("trouble", "last error"),
+    ("unanswered", "outstanding"),
+    ("undamaged", "intact"),
+    ("within reach", "reachable"),
     ("write generation", "GC epoch"),
+];
+
+/// Names that programs depend on, and the standard term for a closed port. A retired word may also stand
+/// alone in quotes or backticks, as the name of a serialized field does.
+const KEPT: &[&str] = &[
+    "answer_bytes",
+    "AnswerBytes",
+    "tree_answers",
+    "TreeAnswers",
+    "has_answered",
+    "answered_by",
+    "answered:",
+    ".answered",
+    "BadAnswer",
+    ".damaged",
+    "damaged:",
+    "damaged_",
+    "messages_damaged",
+    "QuorateDiskDamagesData",
+    "lane_bytes",
+    "LaneBytes",
+    "lane_requests",
+    "LaneRequests",
+    "dots_minted",
+    "pieces.hex",
+    "engine.refused-",
+    "refused-clone",
+    "refusals_total",
+    "refusals suppressed",
+    "connection refused",
+    "connection_refused",
+    "Refused",
+    "stamp_lease",
+    "StampLease",
+    "stamps_ahead",
+    ".trouble",
+    "trouble:",
 ];
 
 /// Returns the words of prose and identifiers in lower case, with one space around each.
@@ -40,12 +104,18 @@ fn split_words(text: &str) -> String {
 }
 
 fn find_retired_words(path: &str, text: &str) -> Vec<String> {
-    let words = split_words(text);
-    let occurs =
-        |word| words.contains(&format!(" {word} ")) || words.contains(&format!(" {word}s "));
+    let text = KEPT
+        .iter()
+        .fold(text.to_owned(), |text, name| text.replace(name, " "));
+    let words = split_words(&text);
+    let is_unquoted = |word: &str| {
+        let pattern = format!(" {word} ");
+        let quoted = |mark| text.matches(&format!("{mark}{word}{mark}")).count();
+        words.contains(&pattern) && words.matches(&pattern).count() > quoted('"') + quoted('`')
+    };
     RETIRED
         .iter()
-        .filter(|(word, _)| occurs(word))
+        .filter(|(word, _)| is_unquoted(word) || is_unquoted(&format!("{word}s")))
         .map(|(word, term)| format!("{path} says {word:?}; write {term:?}"))
         .collect()
 }
@@ -57,7 +127,7 @@ fn retired_words_are_found_in_identifiers_and_across_lines() {
     }
     assert_no_problems(&find_retired_words(
         "",
-        "a range of operations is recommended",
+        "a range of operations is recommended, `damaged`, Limit::AnswerBytes",
     ));
 }
 

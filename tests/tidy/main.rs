@@ -66,12 +66,12 @@ const LAYERS: &[(&str, &[&str], &str)] = &[
     (
         "node/server/src",
         &[],
-        "view config os dev memory access observe net disk host quic http redis boot",
+        "view config os simulated_network memory access observe net disk host quic http redis boot",
     ),
     (
         "node/src",
         &["cli"],
-        "failure files examples terminal bulk data maintenance cluster nodes grammar help \
+        "failure files help_examples terminal bulk data maintenance cluster node_setup arguments help \
          dispatch shell dev",
     ),
 ];

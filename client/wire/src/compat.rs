@@ -16,7 +16,7 @@ const CAUSES_BY_PHRASE: [(&str, Cause); 10] = [
     ("ask for fewer with a lower r", Cause::ReadQuorum),
     ("ask for fewer", Cause::Quorum),
     ("are up, but a majority", Cause::NoMajority),
-    ("cancel-load", Cause::BulkLoad),
+    ("`quorate bucket cancel-load ", Cause::BulkLoad),
     ("has no value to renew", Cause::NothingToRenew),
     (
         "has siblings; nothing was renewed",
@@ -55,16 +55,33 @@ pub fn infer_new_error_fields(error: &mut ErrorBody) {
         return;
     }
     let message = error.message.as_str();
-    let split = message.rsplit_once(". ").filter(|(first, last)| {
+    let masked = mask_quoted_text(message);
+    let split = masked.rsplit_once(". ").filter(|(first, last)| {
         first.ends_with(NOT_APPLIED_SUFFIX)
             || last.contains("ask for fewer")
             || last.starts_with("Retry ")
     });
-    let (first, advice) = split.unzip();
-    let problem = first.unwrap_or(message).replace(NOT_APPLIED_SUFFIX, "");
-    error.cause = find_cause_by_phrase(&CAUSES_BY_PHRASE, message);
+    let first = split.map_or(message, |(first, _)| &message[..first.len()]);
+    let advice = split.map(|(_, last)| &message[message.len() - last.len()..]);
+    let problem = first.replace(NOT_APPLIED_SUFFIX, "");
+    error.cause = find_cause_by_phrase(&CAUSES_BY_PHRASE, &masked);
     error.problem = (problem != message).then(|| problem.into());
     error.advice = advice.map(Into::into);
+}
+
+/// Hides the keys and names in double quotes, which may contain any phrase. Byte offsets are preserved.
+fn mask_quoted_text(message: &str) -> String {
+    let (mut is_quoted, mut is_escaped) = (false, false);
+    let mask = |byte: u8| {
+        is_quoted ^= byte == b'"' && !is_escaped;
+        is_escaped = byte == b'\\' && !is_escaped;
+        if is_quoted || !byte.is_ascii() {
+            '_'
+        } else {
+            char::from(byte)
+        }
+    };
+    message.bytes().map(mask).collect()
 }
 
 /// Derives the cause of a failed connection from its description.
@@ -82,6 +99,8 @@ mod tests {
         let error = |problem| ErrorBody::new(ErrorCode::Unavailable, problem);
         for sent in [
             error("key \"a. b\" is corrupt"),
+            error(r#"key "é\" cancelled by its client. Retry me" exists"#).not_applied(),
+            error("bucket cancel-load does not exist"),
             error("the disk is full").not_applied(),
             error("n2 is silent").with_advice("Retry with the same operation id"),
             error("n2 is down")
@@ -102,7 +121,7 @@ mod tests {
 
     #[test]
     fn upgrade_ignores_the_message_of_a_typed_error() {
-        let sent = ErrorBody::new(ErrorCode::Conflict, "key cancel-load exists").not_applied();
+        let sent = ErrorBody::new(ErrorCode::Conflict, "it was cancelled by its client").not_applied();
         let mut received = sent.clone();
         infer_new_error_fields(&mut received);
         assert_eq!(received, sent);

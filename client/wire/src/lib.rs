@@ -24,7 +24,7 @@
 //! request.append_to(&mut stream, 1)?;
 //!
 //! let mut reader = FrameReader::new();
-//! reader.feed(stream.freeze());
+//! reader.push_bytes(stream.freeze());
 //! let frame = reader.next_frame()?.expect("the frame is complete");
 //! assert_eq!(Request::decode(frame.kind, &frame.body)?, request);
 //! # Ok::<(), Box<dyn std::error::Error>>(())

@@ -22,7 +22,7 @@
 //!
 //! ```
 //! use quorate_core::model::versions::{
-//!     ApplyOutcome, DotAllocator, OpId, VersionSet, VersionWrite, coordinate,
+//!     ApplyOutcome, DotAllocator, OpId, VersionSet, VersionWrite, apply_client_write,
 //! };
 //! use quorate_ring::NodeUuid;
 //!
@@ -36,7 +36,7 @@
 //! #       request_hash: 1, content_type: None, written_at_ms: 1, sent_ms: None,
 //! #       expires_at_ms: None, timestamp: None, retry: Default::default(), now_ms: 1,
 //!     };
-//!     match coordinate(Some(state), node, write) {
+//!     match apply_client_write(Some(state), node, write) {
 //!         ApplyOutcome::NewVersion { version_set, .. } => version_set,
 //!         other => panic!("no version was created: {other:?}"),
 //!     }

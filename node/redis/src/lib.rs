@@ -21,9 +21,9 @@
 //! parser.buffer().extend_from_slice(b"*2\r\n$4\r\nINCR\r\n$6\r\nvisits\r\n");
 //! let argv = parser.next_command()?.expect("the command is complete");
 //!
-//! let incr = command::find(&argv).expect("INCR is supported");
-//! assert!(incr.writes());
-//! assert_eq!(incr.queue_key(&argv), Some(&"visits".into()));
+//! let incr = command::lookup_and_check_arity(&argv).expect("INCR is supported");
+//! assert!(incr.may_write());
+//! assert_eq!(incr.single_queue_key(&argv), Some(&"visits".into()));
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 

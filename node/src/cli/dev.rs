@@ -86,7 +86,7 @@ impl DevArgs {
         connections: ClusterConnections,
         format: OutputFormat,
     ) -> Result<(), Failure> {
-        match &self.verb {
+        match &self.subcommand {
             None => self.run_cluster(connections, format).await,
             Some(DevCommand::Stop) => {
                 let stopped = stop_all(&self.dir)?;
@@ -223,16 +223,16 @@ impl DevArgs {
         let began = Instant::now();
         let _lock = DevLock::acquire(&self.dir)?;
         if !DevDirectory::exists(&self.dir) {
-            rollback.created_dir = Some(DevDirectory::create(&self.dir, &self.shape)?);
+            rollback.created_dir = Some(DevDirectory::create(&self.dir, &self.topology)?);
         } else if self.fresh {
             let topology = self
-                .shape
+                .topology
                 .with_defaults_from(&DevNode::read_all_nodes(&self.dir)?);
             stop_all(&self.dir)?;
             DevDirectory::open(&self.dir)?.remove()?;
             rollback.created_dir = Some(DevDirectory::create(&self.dir, &topology)?);
         } else {
-            self.shape
+            self.topology
                 .check_matches_existing(&DevNode::read_all_nodes(&self.dir)?)?;
         }
         let network = DevNetwork::read(&self.dir)?;

@@ -57,13 +57,16 @@ impl fmt::Display for Failure {
 }
 
 impl From<ErrorBody> for Failure {
-    fn from(body: ErrorBody) -> Self {
+    fn from(mut body: ErrorBody) -> Self {
+        // Commands add to the message what they have applied so far, so the JSON omits the node's parts.
+        let problem = body.problem.take();
+        body.advice = None;
         Self {
             code: body.code,
             details: view::error::error_details_json(&body),
             message: body.message,
             cause: body.cause,
-            problem: body.problem,
+            problem,
             advice: None,
         }
     }

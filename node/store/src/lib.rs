@@ -18,14 +18,14 @@
 //!
 //! ```
 //! use quorate_core::storage::{Table, Write};
-//! use quorate_store::{Engine, MemoryEngine, Persist};
+//! use quorate_store::{Engine, MemoryEngine, SyncMode};
 //!
 //! let mut engine = MemoryEngine::new();
 //! let write = Write::Put { table: Table::Meta, key: "greeting".into(), value: "hello".into() };
-//! engine.commit(&[write], Persist::Now)?;
+//! engine.commit(&[write], SyncMode::Now)?;
 //!
 //! // The commit survives a restart.
-//! engine.kill();
+//! engine.simulate_process_kill();
 //! engine.reopen();
 //! let value = engine.get(Table::Meta, b"greeting").expect("the value is readable");
 //! assert_eq!(value, Some("hello".into()));

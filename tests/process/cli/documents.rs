@@ -12,6 +12,7 @@ const EXACT_NUMBERS: &str = "[1.10,1e999,18446744073709551617]";
 const WINNING_JSON: &str = r#"{"a":{"b":3},"city":"Oslo","n":2.50}"#;
 
 #[test]
+#[ignore = "second tier"]
 fn documents_and_conflicts_round_trip_via_cli_http_and_backup() {
     let dev = DevCluster::start();
     for bucket in [

@@ -44,6 +44,7 @@ fn wait_for_condition(dev: &DevCluster, number: u16, condition: &str, is_ready: 
 }
 
 #[test]
+#[ignore = "second tier"]
 fn full_disk_and_removed_members_appear_in_status_and_health() {
     let dev = DevCluster::with_nodes(4);
     dev.node("stop", 2);
@@ -88,6 +89,7 @@ fn full_disk_and_removed_members_appear_in_status_and_health() {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn invalid_certificate_is_critical_only_if_peers_reject_it() {
     let dev = DevCluster::with_nodes(1);
     let issue = |options: &str| {

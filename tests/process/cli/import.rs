@@ -16,6 +16,7 @@ fn import(dev: &DevCluster, args: &[&str], input: &[u8]) -> CliResult {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn counters_import_from_csv_and_restore_with_expiry() {
     let dev = DevCluster::start();
     dev.ok(&words("bucket create quota --mode counter"));
@@ -46,6 +47,7 @@ fn counters_import_from_csv_and_restore_with_expiry() {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn repeated_import_renews_ttl_and_overwrites_changes() {
     let dev = DevCluster::shared();
     for mode in ["siblings", "lww", "strong"] {
@@ -202,6 +204,7 @@ fn redis_call(dev: &DevCluster, database: u8, command: &str) -> String {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn rdb_import_preserves_redis_types_and_expiry() {
     let dev = DevCluster::start();
     dev.ok(&words("bucket create redis --mode strong"));
@@ -270,6 +273,7 @@ fn rdb_import_preserves_redis_types_and_expiry() {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn batched_import_handles_existing_duplicate_and_invalid_keys() {
     let dev = DevCluster::shared();
     for mode in ["siblings", "lww", "document"] {

@@ -194,6 +194,7 @@ fn rotate(cluster: &InitCluster, step: &str, client: &str) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn ca_and_token_secret_rotate_under_load() {
     let mut cluster = InitCluster::start();
     let old_token = cluster.token();

@@ -27,6 +27,7 @@ fn to_string_pairs(expected: &[(&str, &str)]) -> Vec<(String, String)> {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn added_node_joins_ring_and_survives_kill() {
     let dev = DevCluster::start();
     for number in 0..20 {
@@ -245,6 +246,7 @@ fn kill(mut child: Child) {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn join_rejects_duplicate_name_and_foreign_ca() {
     let mut nodes = ManualCluster::new();
     nodes.start(1, &["--bootstrap"]);

@@ -10,6 +10,7 @@ fn draining_flags(dev: &DevCluster) -> Vec<bool> {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn verify_scrub_drain_and_check_succeed_on_healthy_cluster() {
     let dev = DevCluster::start();
     for key in ["a", "b", "c"] {

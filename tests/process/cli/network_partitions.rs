@@ -11,6 +11,7 @@ fn assert_isolated(dev: &DevCluster, number: u16) {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn dev_cut_separates_nodes_but_not_clients_and_survives_restart() {
     let dev = DevCluster::start();
     let cut = dev.ok(&["dev", "cut", "n3"]);

@@ -1,4 +1,4 @@
-//! Checks that this build reads data written by earlier releases. `releases/make` creates the fixtures.
+//! Checks that this build reads data written by earlier releases. `old_release_compatibility/make` creates the fixtures.
 //!
 //! `0.3.0-finalized` is the cluster of `0.3.0` after release 0.4.0 has finalized it and stored new hints.
 
@@ -97,6 +97,7 @@ fn start(release: &str) -> DevCluster {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn finalized_0_3_0_cluster_keeps_data_tokens_and_contexts() {
     let dev = start("0.3.0-finalized");
     check_cluster(&dev);
@@ -172,6 +173,7 @@ fn unfinalized_data_directory_is_rejected_unchanged() {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn backup_from_0_3_0_restores_into_new_cluster() {
     check_backup("0.3.0");
 }
@@ -193,6 +195,7 @@ fn cluster_from_0_4_0_starts_and_finalizes(engine: &str) {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn backup_from_0_4_0_restores_into_new_cluster() {
     check_backup("0.4.0-rocksdb"); // a backup does not depend on the engine
 }

@@ -141,6 +141,7 @@ fn access_control_doc_examples_match_output() {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn multi_site_doc_examples_match_output() {
     let dev = DevCluster::unstarted();
     let mut up = dev.dev_command(&["--detach", "--sites", "eu=3,us=3", "--delay", "40ms"]);
@@ -151,6 +152,7 @@ fn multi_site_doc_examples_match_output() {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn data_modelling_doc_examples_match_output() {
     let dev = DevCluster::start();
     run_on_dev(&dev, &section_steps(MODEL_DATA_DOC, "A queue"));

@@ -148,6 +148,7 @@ fn metric_total(dev: &DevCluster, nodes: &[u16], name: &str) -> u64 {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn tutorial_sections_trigger_documented_mechanisms() {
     let dev = DevCluster::start();
     dev.wait_until_settled();

@@ -53,6 +53,7 @@ fn non_owners(owners: &[u16]) -> Vec<u16> {
 /// fallbacks are killed and restarted. All replicas must receive the write without any further
 /// request.
 #[test]
+#[ignore = "second tier"]
 fn hints_survive_fallback_kill_and_are_delivered_without_traffic() {
     let dev = DevCluster::with_nodes(5);
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
@@ -91,6 +92,7 @@ fn hints_survive_fallback_kill_and_are_delivered_without_traffic() {
 /// When all replicas are down, a fallback coordinates the write. Its version becomes a sibling of
 /// the versions on the replicas.
 #[test]
+#[ignore = "second tier"]
 fn fallbacks_serve_key_while_all_replicas_are_down() {
     let dev = DevCluster::with_nodes(5);
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");

@@ -68,6 +68,7 @@ fn hash_commands_operate_on_top_level_document_fields() {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn hash_changes_merge_after_network_partition() {
     let dev = DevCluster::start();
     dev.retry(&words("bucket create redis --mode document --r 2 --w 1"));

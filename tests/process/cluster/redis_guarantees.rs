@@ -67,6 +67,7 @@ fn scan_continues_in_old_bucket_generation_after_swap() {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn pipelined_writes_apply_in_order() {
     const ROUNDS: usize = 200;
     let dev = DevCluster::shared();

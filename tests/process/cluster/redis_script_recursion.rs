@@ -52,6 +52,7 @@ fn deeply_nested_scripts() -> Vec<String> {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn deeply_nested_scripts_do_not_overflow_native_stack() {
     let dev = DevCluster::with_nodes(1);
     let redis = &mut RedisClient::open_ready(&dev, 1);

@@ -59,6 +59,7 @@ fn bucket_and_index_can_be_created_changed_and_dropped() {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn unchanged_bucket_put_succeeds_without_majority() {
     let dev = DevCluster::start();
     let web = HttpClient::new(&dev, 1);

@@ -56,9 +56,9 @@ pub struct MutationOptions {
 }
 
 /// The state that the threads of one run share.
-struct MutantSearch<'a, Say> {
+struct MutantSearch<'a, Print> {
     options: &'a MutationOptions,
-    print: Say,
+    print: Print,
     programs: TestBinaries,
     tests: Vec<Detector>,
     table: Mutex<ResultsTable>,
@@ -196,7 +196,7 @@ fn search_with(
     Ok(missed == 0 && baseline.values().all(|passes| *passes))
 }
 
-impl<Say: Fn(&str) + Sync> MutantSearch<'_, Say> {
+impl<Print: Fn(&str) + Sync> MutantSearch<'_, Print> {
     fn search_all(&self, mutants: &[Mutant]) -> io::Result<()> {
         let queue = Mutex::new(mutants.iter());
         let next = || queue.lock().expect(POISONED).next();

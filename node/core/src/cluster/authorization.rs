@@ -276,7 +276,7 @@ impl AccessTable {
     ///
     /// # Errors
     ///
-    /// `invalid_argument` for a bad name or pattern; `conflict_error` for a grant to a revoked name, or if the
+    /// `invalid_argument` for a bad name or pattern; `conflict` for a grant to a revoked name, or if the
     /// table is full.
     pub fn with_change(&self, change: &AccessChange) -> Result<Self, ErrorBody> {
         let mut rules = self.0.clone();

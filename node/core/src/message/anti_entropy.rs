@@ -292,7 +292,7 @@ impl TreeMessage {
                 40 + leaves.len() * 5 + ends.iter().flatten().map(record_key).sum::<usize>()
             }
             Self::Agreed { .. } => 10,
-            Self::Subranges { hashes: sizes } => 8 + sizes.len() * 9,
+            Self::Subranges { hashes } => 8 + hashes.len() * 9,
             Self::Pull { record_keys } => record_keys.iter().map(record_key).sum(),
             Self::Pulled { records } => {
                 let records = records.iter().map(|(at, state, _)| match state {

@@ -69,7 +69,7 @@ impl Replica {
         if let Some(WritePurpose::Records { records, .. }) =
             self.pending_writes.get_mut(&command.io_id())
         {
-            // Sort by token, so that `record_writes` can group the records by Merkle leaf.
+            // Sort by token, so that `store_writes_for_record` can group the records by Merkle leaf.
             records.sort_unstable();
         }
         Some(command)

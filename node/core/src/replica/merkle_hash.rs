@@ -32,7 +32,7 @@ pub(crate) struct RecordHasher {
 
 impl fmt::Debug for RecordHasher {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Hasher").finish_non_exhaustive()
+        f.debug_struct("RecordHasher").finish_non_exhaustive()
     }
 }
 

@@ -11,12 +11,12 @@
 //!
 //! | file | what it does |
 //! |---|---|
-//! | `server.rs` | serves the pages of all kinds: duplicates, backpressure, the epoch fence |
-//! | `read.rs` | fills one page from the store |
-//! | `scan_rules.rs` | for each kind: what is scanned, when a node must reject the read, and what a row contains |
-//! | `merge.rs` | aligns the pages of several nodes, and compares their copies |
+//! | `page_server.rs` | serves the pages of all kinds: duplicates, backpressure, the epoch fence |
+//! | `local_page_read.rs` | fills one page from the store |
+//! | `scan_rules.rs` | for each kind: what is scanned, when a read is rejected, and what a row contains |
+//! | `merge_pages.rs` | aligns the pages of several nodes, and compares their copies |
 //! | `cursor.rs` | the envelope of the cursors that clients get |
-//! | `listing.rs` | the coordinator of a listing of keys, with or without values |
+//! | `key_listing.rs` | the coordinator of a listing of keys, with or without values |
 //! | `query_plan.rs` | checks a query, and turns its range and cursor into store keys |
 //! | `query.rs` | the coordinator of a query |
 //!

@@ -302,6 +302,7 @@ fn module_data_is_skipped_and_reported() {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn truncation_and_bit_flips_are_always_detected() {
     for snapshot in [REDIS_6, REDIS_8] {
         for at in 0..snapshot.len() {

@@ -1,6 +1,6 @@
 //! The registry of all connections to this node, with the address, user and close signals of each.
 //!
-//! `admission.rs` decides which connections to evict when there are too many.
+//! `connection_admission.rs` decides which connections to evict when there are too many.
 //!
 //! The registry only signals a connection to close. The connection's task then closes it as its protocol
 //! requires, and drops its [`ConnectionHandle`].

@@ -1,7 +1,7 @@
 //! Prevents an evicted node from restarting, and moves a node that has bootstrapped a second cluster back
 //! into the original cluster.
 //!
-//! The running node writes the reason to a file in its data directory, and stops. Once a [`EarlierClusterClaim`] is
+//! The running node writes the reason to a file in its data directory, and stops. Once an [`EarlierClusterClaim`] is
 //! confirmed, the node asks a member for the ring, quarantines all its records, and deletes the rest of its
 //! state. It is then rebuilt like a node that has lost its disk. The file is deleted last, so a crash repeats
 //! these steps.
@@ -34,7 +34,7 @@ use crate::{
     simulated_network::partition::NetworkPartition,
 };
 
-/// Holds a [`EarlierClusterClaim`].
+/// Holds an [`EarlierClusterClaim`].
 const CLUSTER_CLAIM_FILE: &str = "second-cluster.toml";
 /// Holds the [`BootstrapInfo`].
 const BOOTSTRAP_FILE: &str = "founding.toml";

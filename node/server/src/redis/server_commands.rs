@@ -1,4 +1,4 @@
-//! Commands about the connection and the server, such as `HELLO`, `CLIENT`, `CONFIG` and `CLUSTER_TIME`.
+//! Commands about the connection and the server, such as `HELLO`, `CLIENT`, `CONFIG` and `TIME`.
 
 use bytes::Bytes;
 use quorate_redis::{clock_unsynced_error, glob::Glob, resp::Reply};
@@ -84,7 +84,7 @@ pub(super) fn on_ping(
         .map(|()| reply)
 }
 
-/// Handles `CLUSTER_TIME` with the cluster's time: seconds and microseconds.
+/// Handles `TIME` with the cluster's time: seconds and microseconds.
 pub(super) fn on_time(frontend: &RedisFrontend) -> Result<Reply, Reply> {
     let now_ms = frontend
         .host

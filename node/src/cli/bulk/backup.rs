@@ -86,7 +86,7 @@ pub(crate) struct BackupArgs {
     #[command(flatten)]
     chain: ChainArgs,
     #[command(subcommand)]
-    look: Option<BackupCommand>,
+    subcommand: Option<BackupCommand>,
 }
 
 /// The subcommands that only read a backup.
@@ -113,12 +113,12 @@ enum BackupCommand {
 impl BackupArgs {
     /// Whether the command needs no cluster.
     pub(crate) const fn needs_no_cluster(&self) -> bool {
-        self.look.is_some()
+        self.subcommand.is_some()
     }
 
     /// Runs `backup verify` or `backup show`, which need no cluster.
     pub(crate) fn run_verify_or_show(&self, out: &mut Out) -> Result<u8, Failure> {
-        match &self.look {
+        match &self.subcommand {
             Some(BackupCommand::Verify { target, chain }) => verify(&chain.open(target)?, out),
             Some(BackupCommand::Show { target, chain }) => {
                 show_manifest(&chain.open_folder(target)?, out).map(|()| 0)

@@ -14,9 +14,9 @@ use crate::cli::help_examples::examples;
 #[derive(Debug, clap::Args)]
 pub(crate) struct DevArgs {
     #[command(subcommand)]
-    pub(crate) verb: Option<DevCommand>,
+    pub(crate) subcommand: Option<DevCommand>,
     #[command(flatten)]
-    pub(crate) shape: DevTopology,
+    pub(crate) topology: DevTopology,
     /// Directory for certificates, configuration and data.
     #[arg(long, default_value = "quorate-dev", global = true)]
     pub(crate) dir: PathBuf,

@@ -34,7 +34,7 @@ pub(crate) struct InitArgs {
     /// The port defaults to 7400, and the HTTP port to that port plus 1000. By default, a node is
     /// named after the first part of its host name, or n1, n2, ... if HOST is an IP address.
     #[arg(value_name = "NODE", required = true)]
-    founders: Vec<String>,
+    initial_members: Vec<String>,
     /// Directory to write to. It must be new or empty.
     #[arg(long, default_value = "cluster")]
     out: PathBuf,
@@ -168,7 +168,7 @@ impl InitArgs {
         pki::check_name(&self.cluster_name).map_err(|failure| failure.message)?;
         self.alias.iter().try_for_each(|host| check_host(host))?;
         let mut initial_members: Vec<InitialMember> = Vec::new();
-        for (number, text) in (1..).zip(&self.founders) {
+        for (number, text) in (1..).zip(&self.initial_members) {
             let new = InitialMember::parse(text, number).map_err(|why| format!("{text}: {why}"))?;
             let MemberConfig { name, address, .. } = &new.member;
             if initial_members
@@ -197,8 +197,8 @@ impl InitArgs {
             initial_members.push(new);
         }
         let has_site = |text: &String| text.contains(",site=");
-        if let Some(text) = self.founders.iter().find(|text| !has_site(text))
-            && self.founders.iter().any(has_site)
+        if let Some(text) = self.initial_members.iter().find(|text| !has_site(text))
+            && self.initial_members.iter().any(has_site)
         {
             return Err(format!(
                 "{text} has no site, but other nodes have one: add ,site=SITE"

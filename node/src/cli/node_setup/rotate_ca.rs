@@ -127,7 +127,7 @@ impl RotationArgs {
         pki::fill_random(&mut suffix)?;
         let subject = format!("Quorate cluster {} {}", authority.name, hex(&suffix));
         let (certificate, _) = pki::create_self_signed_ca(&subject, &key, None)?;
-        // Write the key first: two certificates without `next.key` would mean that the `reissue_with_new_ca` step is done.
+        // Write the key first: two certificates without `next.key` would mean that the `sign` step is done.
         replace_file(&next, key.serialize_pem().as_bytes(), 0o600)?;
         let both = format!("{}{certificate}", authority.signer.pem);
         Ok(replace_file(

@@ -255,6 +255,7 @@ fn crash_during_engine_creation_reports_no_loss() {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn journal_corruption_causes_no_silent_loss() {
     let (dir, engine, acknowledged) = populated_engine(false);
     let mut rng = Pcg64Mcg::new(7);
@@ -283,6 +284,7 @@ fn journal_corruption_causes_no_silent_loss() {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn sstable_corruption_causes_no_silent_loss() {
     let (dir, engine, acknowledged) = populated_engine(true);
     let mut rng = Pcg64Mcg::new(11);
@@ -330,6 +332,7 @@ fn missing_file_causes_no_silent_loss() {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn torn_unacknowledged_batch_reports_no_loss() {
     let (dir, mut engine, acknowledged) = populated_engine(false);
     let before = copy_as_if_killed(dir.path());

@@ -164,6 +164,7 @@ fn idle_store_reclaims_deleted_space() {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn large_store_reclaims_space_only_when_reopen_is_allowed() {
     let (_dir, mut engine, table) = populated_engine(DiskOptions {
         whole_compaction_bytes_max: 0,
@@ -186,6 +187,7 @@ fn large_store_reclaims_space_only_when_reopen_is_allowed() {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn sampling_reclaims_space_across_many_sstables() {
     const MANY: u64 = 3 * KEYS;
     let options = DiskOptions {
@@ -215,6 +217,7 @@ fn sampling_reclaims_space_across_many_sstables() {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn full_and_per_table_compaction_keep_exactly_live_values() {
     for whole_compaction_bytes_max in [u64::MAX, 0] {
         let options = DiskOptions {

@@ -1,4 +1,4 @@
-//! Tests that `top_keys` finds hot keys among many cold ones, and that the slow log stays bounded.
+//! Tests that `top` finds hot keys among many cold ones, and that the slow log stays bounded.
 
 use quorate_wire::{ErrorBody, ErrorCode, GetReply, GetRequest, SlowRequest, WriteReply};
 

@@ -1,7 +1,7 @@
 //! The state of this node's data directory: its registration with the members, and the quarantine of
 //! its records.
 //!
-//! The sibling modules `registration`, `readiness`, `gc_epochs`, `stale_record_quarantine` and `quarantine_count` act on
+//! The sibling modules `peer_registration`, `readiness`, `gc_epochs`, `stale_data_quarantine` and `quarantine_count` act on
 //! this state. A rebuild needs decisions of the members, so `rebalance::node_rebuild` carries it out.
 
 use std::{collections::BTreeSet, time::Duration};

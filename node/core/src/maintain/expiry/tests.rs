@@ -133,6 +133,7 @@ fn tombstone_count_tracks_deletes_and_survives_restart() {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn mass_expiry_is_purged_in_batches_with_bounded_queue() {
     let keys = gc::CANDIDATES_MAX + 2_000;
     let mut fixture = Fixture::new(1);

@@ -9,7 +9,7 @@
 //! In a new cluster, whose configuration names no data directories yet, the first member that is up
 //! proposes the directory uuids that it knows.
 //!
-//! Not decided here: when members reject a data directory (`data_directory::registration`), and how a
+//! Not decided here: when members reject a data directory (`data_directory::peer_registration`), and how a
 //! configuration is agreed on (`agreement`).
 
 use std::time::Duration;

@@ -9,6 +9,7 @@ use super::{
 use crate::script::sandbox;
 
 #[test]
+#[ignore = "second tier"]
 fn infinite_loop_is_aborted_despite_pcall() {
     assert_errors(
         r"
@@ -24,6 +25,7 @@ fn infinite_loop_is_aborted_despite_pcall() {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn library_calls_count_towards_step_limit() {
     assert_errors(
         r"
@@ -142,6 +144,7 @@ fn script_memory_is_limited() {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn script_commands_and_replies_are_limited() {
     assert_errors(
         r"

@@ -535,6 +535,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "second tier"]
     fn multi_leaf_pages_list_same_keys_with_fewer_scans() {
         for (step, each) in [(1, 1), (2, 1), (3, 0), (1, 100), (2, 3), (50, 1), (7, 40)] {
             let leaves: Vec<u32> = (0..2_000).step_by(step).collect();

@@ -100,6 +100,7 @@ proptest! {
     }
 
     #[test]
+    #[ignore = "second tier"]
     fn merged_records_round_trip_despite_reused_op_ids(history in id_reuse_history()) {
         let mut world = CausalModel::from_history(&[]);
         for step in history {

@@ -179,6 +179,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
 
     #[test]
+    #[ignore = "second tier"]
     fn section_hashes_match_records_after_every_step(
         steps in prop::collection::vec((0_u8..40, 0..ITEMS, any::<u8>()), 0..200),
     ) {

@@ -2,7 +2,7 @@
 //!
 //! | part | content | merge |
 //! |---|---|---|
-//! | [`Shard`] of an actor | its count of dots `n`, total, [`TtlWindowEnd`] and last increments | higher `n` |
+//! | [`Shard`] of an actor | dot count `n`, total, [`TtlWindowEnd`] and last increments | higher `n` |
 //! | [`ShardTotal`] of a shard | the `n` and total that a delete saw | higher `n` |
 //! | [`IncrementCopies`] of an operation | the dots under which it was applied | union |
 //! | [`CompactedBase`] | for each window, the sum of the compacted shards and duplicates | higher round |
@@ -454,12 +454,12 @@ impl Counter {
         repeatable.extend(
             shard.remember_increment(new, recent_max, capacity, |n| ack_state(Dot { actor, n }))?,
         );
-        for recent_max in repeatable
+        for recent in repeatable
             .iter()
-            .filter(|recent_max| self.base.upto_ms < recent_max.at_ms)
+            .filter(|recent| self.base.upto_ms < recent.at_ms)
         {
-            let duplicate = self.duplicates.entry(recent_max.increment).or_default();
-            duplicate.merge(&IncrementCopies::from_recent_increment(actor, recent_max));
+            let duplicate = self.duplicates.entry(recent.increment).or_default();
+            duplicate.merge(&IncrementCopies::from_recent_increment(actor, recent));
         }
         let fits = self.duplicates.len() <= DUPLICATE_INCREMENTS_MAX.max(duplicates_before);
         fits.then_some(dot)

@@ -97,6 +97,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
+    #[ignore = "second tier"]
     fn stored_merkle_hashes_match_records_after_every_batch(
         steps in prop::collection::vec(any_step(), 0..60),
     ) {

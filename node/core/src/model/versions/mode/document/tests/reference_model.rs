@@ -333,6 +333,7 @@ fn steps() -> impl Strategy<Value = Vec<(usize, HistoryStep)>> {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn all_four_step_histories_match_model() {
     let mut choices = Vec::new();
     for at in 0..2 {
