@@ -37,10 +37,9 @@ use quorate_wire::{
 };
 
 use crate::{
-    client::Client,
+    api::{client::Client, ops::millis_ceil},
     error::{Error, Result},
-    ops::millis_ceil,
-    retry_loop::{Idempotency, unexpected_response},
+    routing::retry_loop::{Idempotency, unexpected_response},
 };
 
 /// How often `wait_for_index` checks whether the index is built.

@@ -20,7 +20,7 @@ use std::ops::Deref;
 
 use futures_util::{Stream, StreamExt as _};
 
-use crate::{client::ClientBuilder, error::ConnectError, profile::Profile};
+use crate::{api::client::ClientBuilder, error::ConnectError, profile::Profile};
 
 /// A blocking wrapper around the [async client](crate::Client). It is thread-safe, and cheap to clone.
 ///

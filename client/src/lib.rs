@@ -148,33 +148,19 @@
 
 #![warn(clippy::missing_errors_doc)]
 
+// The layers, lowest first: `policy`, `connection`, `routing`, `api`.
+
 pub mod admin;
-mod backpressure;
+mod api;
 pub mod blocking;
-mod bucket;
-mod client;
-mod cluster_clock;
-mod connection_pool;
+mod connection;
 mod contexts_and_ids;
 mod error;
-mod handshake;
-mod io_runtime;
-mod json_edit;
-mod latency;
-mod long_poll_failover;
-mod node_connection;
-mod node_selection;
-mod node_state;
-mod ops;
-mod pending_requests;
+mod policy;
 mod profile;
 #[doc(hidden)]
 pub mod raw;
-mod retry;
-mod retry_loop;
-mod routing_table;
-mod session;
-mod sibling;
+mod routing;
 #[doc(hidden)]
 pub mod tls;
 #[doc(hidden)]
@@ -184,22 +170,24 @@ pub use bytes::Bytes;
 pub use quorate_wire::{BadContentType, Cause, Conflicts, ContentType, ErrorCode, Limit, Sites};
 
 pub use crate::{
-    bucket::Bucket,
-    client::{Client, ClientBuilder},
+    api::{
+        bucket::Bucket,
+        client::{Client, ClientBuilder},
+        ops::{
+            batch::{Batch, Operation},
+            feed::{Change, Feed, FeedPage, Sink},
+            get::{Get, Got, WaitingGet},
+            list_keys::{KeyPage, Keys},
+            lock::{Lock, LockGuard},
+            query::{Item, ItemPage, Query},
+            update::Update,
+            write::{Delete, Put, Write, Written, kind},
+        },
+        session::Session,
+        sibling::{Conflict, Sibling},
+    },
     contexts_and_ids::{Context, Cursor, OpId, TextError},
     error::{ConnectError, Error, Outcome, Result, Retry},
-    ops::{
-        batch::{Batch, Operation},
-        feed::{Change, Feed, FeedPage, Sink},
-        get::{Get, Got, WaitingGet},
-        list_keys::{KeyPage, Keys},
-        lock::{Lock, LockGuard},
-        query::{Item, ItemPage, Query},
-        update::Update,
-        write::{Delete, Put, Write, Written, kind},
-    },
     profile::{Profile, ProfileError},
-    session::Session,
-    sibling::{Conflict, Sibling},
     tls::TlsError,
 };

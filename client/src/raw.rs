@@ -10,19 +10,21 @@ use quorate_wire::{
 use tokio::{sync::watch, time::Instant};
 
 use crate::{
-    client::Client,
+    api::{
+        client::Client,
+        ops::{
+            batch::send_all,
+            feed::Feed,
+            get::{Get, WaitingGet},
+            list_keys::Keys,
+            lock::LockGuard,
+            query::Query,
+            write::{Put, Write},
+        },
+    },
     contexts_and_ids::OpId,
     error::{Error, Result},
-    ops::{
-        batch::send_all,
-        feed::Feed,
-        get::{Get, WaitingGet},
-        list_keys::Keys,
-        lock::LockGuard,
-        query::Query,
-        write::{Put, Write},
-    },
-    retry_loop::{Idempotency, unexpected_response},
+    routing::retry_loop::{Idempotency, unexpected_response},
 };
 
 /// Sends a get, and returns the node's raw reply with all conflicts. Fails if they do not fit into a frame.

@@ -59,6 +59,11 @@ const ACYCLIC_CRATES: [&str; 10] = [
 /// A crate, a module in it, and that module's layers, lowest first. A layer imports only from earlier ones.
 const LAYERS: &[(&str, &[&str], &str)] = &[
     (
+        "client/src",
+        &[],
+        "transport tls profile contexts_and_ids error policy connection routing api admin raw blocking",
+    ),
+    (
         "node/core/src",
         &[],
         "model storage message replica effect cluster runtime serve maintain node",

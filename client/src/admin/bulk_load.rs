@@ -9,12 +9,10 @@ use quorate_wire::{
 
 use super::Admin;
 use crate::{
-    bucket::Bucket,
-    client::Client,
+    api::{bucket::Bucket, client::Client, ops::millis_ceil},
     error::{Error, Result},
-    ops::millis_ceil,
     raw,
-    retry_loop::{Idempotency, unexpected_response},
+    routing::retry_loop::{Idempotency, unexpected_response},
 };
 
 impl Client {

@@ -8,8 +8,8 @@ use tokio::time::{Instant, sleep};
 use super::{CommonOpFields, millis_ceil};
 use crate::{
     error::{Error, Result, Retry},
-    retry::Backoff,
-    retry_loop::Idempotency,
+    policy::retry::Backoff,
+    routing::retry_loop::Idempotency,
 };
 
 /// The minimum pause before retrying after a transient error, such as a missed read quorum.

@@ -17,7 +17,7 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use crate::retry::RetryBudget;
+use crate::policy::retry::RetryBudget;
 
 /// A write takes one extra permit per this many bytes of its value. With the default number of permits, a
 /// burst then cannot fill a connection's send buffer and block lock renewals.

@@ -18,7 +18,7 @@ use quorate_wire::{ErrorBody, ErrorCode, Limit, SessionToken, WriteReply};
 
 use self::context_cache::{BucketKey, ContextCache, ObservedContext};
 use crate::{
-    client::Client,
+    api::client::Client,
     contexts_and_ids::{Context, OpId, TextError},
     error::Result,
 };

@@ -15,10 +15,10 @@ use super::{
     write::Delete,
 };
 use crate::{
+    api::sibling::{Conflict, Sibling, document_field_conflicts},
     contexts_and_ids::{Context, Cursor},
     error::{Error, Result},
-    retry_loop::{Idempotency, unexpected_response},
-    sibling::{Conflict, Sibling, document_field_conflicts},
+    routing::retry_loop::{Idempotency, unexpected_response},
 };
 
 /// One result of a collection or index query, with its values and causal context.

@@ -9,8 +9,10 @@ use smallvec::SmallVec;
 use tokio::time::Instant;
 
 use crate::{
-    node_selection::{Candidate, LinkHealth, SelectionPolicy, is_healthy_replica, pick_best_node},
-    node_state::NodeLink,
+    connection::node_state::NodeLink,
+    policy::node_selection::{
+        Candidate, LinkHealth, SelectionPolicy, is_healthy_replica, pick_best_node,
+    },
 };
 
 const DEFAULT_REPLICA_COUNT: usize = GetReply::DEFAULT_REPLICAS as usize;
@@ -208,7 +210,7 @@ mod tests {
     use quorate_ring::{MAIN_SITE, PartitionCount, Placement};
 
     use super::*;
-    use crate::node_selection::splitmix64;
+    use crate::policy::node_selection::splitmix64;
 
     fn ring(count: usize) -> Ring {
         let members = (1..=count)

@@ -13,11 +13,13 @@ use arc_swap::ArcSwapOption;
 use tokio::time::Instant;
 
 use crate::{
+    connection::node_connection::NodeConnection,
     error::ConnectError,
-    latency::LatencyEstimator,
-    node_connection::NodeConnection,
-    node_selection::{Candidate, LinkHealth},
-    retry::Backoff,
+    policy::{
+        latency::LatencyEstimator,
+        node_selection::{Candidate, LinkHealth},
+        retry::Backoff,
+    },
     transport::ConnectFailure,
 };
 

@@ -10,7 +10,7 @@ use std::{
 
 use tokio::time::Instant;
 
-use crate::node_state::NodeLink;
+use crate::connection::node_state::NodeLink;
 
 /// How long a failed node is avoided. This spans several long polls.
 const AVOID_FAILED_NODE_FOR: Duration = Duration::from_secs(30);

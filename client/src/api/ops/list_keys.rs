@@ -10,7 +10,7 @@ use super::CommonOpFields;
 use crate::{
     contexts_and_ids::Cursor,
     error::{Error, Result},
-    retry_loop::{Idempotency, unexpected_response},
+    routing::retry_loop::{Idempotency, unexpected_response},
 };
 
 /// The maximum number of keys that a node puts into a page.

@@ -7,7 +7,7 @@ use quinn::{Connection, ConnectionError, Endpoint, RecvStream, SendStream};
 use quorate_ring::MAIN_SITE;
 
 use crate::{
-    node_state::{DialError, DialErrorKind, NodeLink},
+    connection::node_state::{DialError, DialErrorKind, NodeLink},
     tls,
     tls::{Alpn, Credentials},
     transport::{

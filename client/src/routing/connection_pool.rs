@@ -24,18 +24,24 @@ use tokio_util::{
 };
 
 use crate::{
-    backpressure::{AdmissionQueue, OperationTimeout},
-    cluster_clock::ClusterClock,
+    connection::{
+        handshake,
+        io_runtime::IoRuntime,
+        node_connection::NodeConnection,
+        node_state::{DialError, DialErrorKind, FAILOVER_AFTER, NodeLink},
+    },
     contexts_and_ids::OpId,
     error::ConnectError,
-    handshake,
-    io_runtime::IoRuntime,
-    long_poll_failover::RecentlyFailedNodes,
-    node_connection::NodeConnection,
-    node_selection::{SelectionPolicy, splitmix64},
-    node_state::{DialError, DialErrorKind, FAILOVER_AFTER, NodeLink},
+    policy::{
+        backpressure::{AdmissionQueue, OperationTimeout},
+        cluster_clock::ClusterClock,
+        node_selection::{SelectionPolicy, splitmix64},
+    },
     profile::Profile,
-    routing_table::{Route, RoutingTable, TimeAndRandomness},
+    routing::{
+        long_poll_failover::RecentlyFailedNodes,
+        routing_table::{Route, RoutingTable, TimeAndRandomness},
+    },
     tls::Credentials,
     transport,
     transport::close,

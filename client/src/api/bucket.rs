@@ -5,22 +5,24 @@ use quorate_wire::{ContentType, QuerySource};
 use serde::{Serialize, de::DeserializeOwned};
 
 use crate::{
-    client::Client,
-    error::{Error, Result},
-    json_edit,
-    ops::{
-        CommonOpFields,
-        batch::Batch,
-        feed::Feed,
-        get::Get,
-        list_keys::Keys,
-        lock::Lock,
-        query::Query,
-        update::Update,
-        write::{Delete, Put},
+    api::{
+        client::Client,
+        json_edit,
+        ops::{
+            CommonOpFields,
+            batch::Batch,
+            feed::Feed,
+            get::Get,
+            list_keys::Keys,
+            lock::Lock,
+            query::Query,
+            update::Update,
+            write::{Delete, Put},
+        },
+        session::Session,
+        sibling::{Conflict, Sibling},
     },
-    session::Session,
-    sibling::{Conflict, Sibling},
+    error::{Error, Result},
 };
 
 /// A bucket: keys that share their settings, such as quorums and the handling of concurrent writes.

@@ -3,10 +3,9 @@
 use std::time::Duration;
 
 use crate::{
-    backpressure::{OperationTimeout, Permit},
-    client::Client,
+    api::{client::Client, session::Session},
     error::Result,
-    session::Session,
+    policy::backpressure::{OperationTimeout, Permit},
 };
 
 /// The client, bucket and session of an operation, and its timeout.

@@ -21,9 +21,8 @@ use super::{
     write::{Delete, Put, Write},
 };
 use crate::{
-    backpressure::Permit,
     error::{Error, Result, Retry},
-    retry::Backoff,
+    policy::{backpressure::Permit, retry::Backoff},
 };
 
 const DEFAULT_LEASE: Duration = Duration::from_secs(10);

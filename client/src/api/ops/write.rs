@@ -14,12 +14,14 @@ use tokio::time::Instant;
 
 use super::{CommonOpFields, get::Get, millis_ceil};
 use crate::{
-    backpressure::OperationTimeout,
+    api::{
+        json_edit,
+        sibling::{Conflict, Sibling},
+    },
     contexts_and_ids::{Context, OpId},
     error::{Error, Result},
-    json_edit,
-    retry_loop::{Idempotency, unexpected_response},
-    sibling::{Conflict, Sibling},
+    policy::backpressure::OperationTimeout,
+    routing::retry_loop::{Idempotency, unexpected_response},
 };
 
 /// The kinds of [`Write`].

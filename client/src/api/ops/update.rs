@@ -12,9 +12,9 @@ use super::{
     write::{Put, Written},
 };
 use crate::{
+    api::sibling::Sibling,
     error::{Error, Result},
-    retry::Backoff,
-    sibling::Sibling,
+    policy::retry::Backoff,
 };
 
 /// A read-modify-write of one key, from [`Bucket::update`](crate::Bucket::update). The result keeps the old

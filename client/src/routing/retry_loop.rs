@@ -14,13 +14,16 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use tracing::Span;
 
 use crate::{
-    backpressure::AdmissionQueue,
-    connection_pool::Pool,
-    node_connection::{NodeConnection, PendingResponse, SendError},
-    node_selection::SelectionPolicy,
-    node_state::{DialError, DialErrorKind, InFlightGuard, NodeLink},
-    retry::{Backoff, RetryPolicy},
-    routing_table::Route,
+    connection::{
+        node_connection::{NodeConnection, PendingResponse, SendError},
+        node_state::{DialError, DialErrorKind, InFlightGuard, NodeLink},
+    },
+    policy::{
+        backpressure::AdmissionQueue,
+        node_selection::SelectionPolicy,
+        retry::{Backoff, RetryPolicy},
+    },
+    routing::{connection_pool::Pool, routing_table::Route},
 };
 use quorate_wire::{
     ErrorBody, ErrorCode, Frame, Limit, QueryRequest, QuerySource, Request, Response, RingReply,

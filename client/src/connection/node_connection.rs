@@ -25,7 +25,8 @@ use tokio::{
 use tokio_util::task::TaskTracker;
 
 use crate::{
-    node_selection::NEARBY_RTT_MARGIN, pending_requests::PendingRequests, transport::close,
+    connection::pending_requests::PendingRequests, policy::node_selection::NEARBY_RTT_MARGIN,
+    transport::close,
 };
 use quorate_wire::{
     EncodeError, Frame, FrameReader, Limit, Request,

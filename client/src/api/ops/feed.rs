@@ -12,11 +12,11 @@ use super::{
     long_poll::{RETRY_PAUSE, poll_wait_and_timeout},
 };
 use crate::{
+    api::sibling::Sibling,
     contexts_and_ids::{Context, Cursor},
     error::{Error, Result, Retry},
-    retry::Backoff,
-    retry_loop::{Idempotency, unexpected_response},
-    sibling::Sibling,
+    policy::retry::Backoff,
+    routing::retry_loop::{Idempotency, unexpected_response},
 };
 
 /// The present state of a key or item that has changed.

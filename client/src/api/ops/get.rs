@@ -10,10 +10,10 @@ use serde::de::DeserializeOwned;
 
 use super::{CommonOpFields, long_poll::poll_until_changed};
 use crate::{
+    api::sibling::{Conflict, Sibling, document_field_conflicts},
     contexts_and_ids::Context,
     error::{Error, Result},
-    retry_loop::{Idempotency, unexpected_response},
-    sibling::{Conflict, Sibling, document_field_conflicts},
+    routing::retry_loop::{Idempotency, unexpected_response},
 };
 
 /// The result of a get.

@@ -10,13 +10,15 @@ use tokio::{
 use tracing::{Instrument as _, field};
 
 use crate::{
-    backpressure::OperationTimeout,
-    connection_pool::{ClientSettings, Pool},
+    connection::io_runtime::IoRuntime,
     contexts_and_ids::OpId,
     error::ConnectError,
-    io_runtime::IoRuntime,
+    policy::backpressure::OperationTimeout,
     profile::Profile,
-    retry_loop::{self, Idempotency},
+    routing::{
+        connection_pool::{ClientSettings, Pool},
+        retry_loop::{self, Idempotency},
+    },
 };
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);

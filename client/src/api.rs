@@ -1,0 +1,8 @@
+//! The public API for data: clients, buckets, operations and sessions. The crate root re-exports it.
+
+pub(crate) mod bucket;
+pub(crate) mod client;
+pub(crate) mod json_edit;
+pub(crate) mod ops;
+pub(crate) mod session;
+pub(crate) mod sibling;

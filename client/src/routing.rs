@@ -1,0 +1,6 @@
+//! Routes each request to a node of the cluster, and retries it on other nodes if necessary.
+
+pub(crate) mod connection_pool;
+pub(crate) mod long_poll_failover;
+pub(crate) mod retry_loop;
+pub(crate) mod routing_table;
