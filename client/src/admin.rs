@@ -71,7 +71,7 @@ impl Client {
 macro_rules! send_request {
     ($admin:expr, $request:expr, $idempotency:expr, $pattern:pat => $result:expr) => {{
         let to_error = if $idempotency == Idempotency::Read {
-            Error::from_read
+            Error::from_failed_read
         } else {
             Error::from
         };
@@ -113,7 +113,12 @@ impl Admin {
     /// [`Conflict`](crate::ErrorCode::Conflict) if the bucket exists.
     pub async fn create_bucket(&self, name: &str, settings: BucketSettings) -> Result<BucketInfo> {
         let request = BucketChange::Create(settings.0).for_bucket(name);
-        send_request!(self, request.with_timeout(0), Idempotency::AtMostOnce, Response::Bucket(bucket) => bucket)
+        send_request!(
+            self,
+            request.with_timeout(0),
+            Idempotency::AtMostOnce,
+            Response::Bucket(bucket) => bucket
+        )
     }
 
     /// Changes the given settings of a bucket, and returns all of them.
@@ -124,7 +129,12 @@ impl Admin {
     /// the placement. The last two are ring changes: [stage](Self::stage) [`StagedChange::Bucket`].
     pub async fn set_bucket(&self, name: &str, settings: BucketSettings) -> Result<BucketInfo> {
         let request = BucketChange::Set(settings.0).for_bucket(name);
-        send_request!(self, request.with_timeout(0), Idempotency::Idempotent, Response::Bucket(bucket) => bucket)
+        send_request!(
+            self,
+            request.with_timeout(0),
+            Idempotency::Idempotent,
+            Response::Bucket(bucket) => bucket
+        )
     }
 
     /// Permanently drops a bucket and all its keys. The bucket `default` cannot be dropped.
@@ -164,7 +174,12 @@ impl Admin {
             id: 0,
         };
         let request = BucketChange::CreateIndex(index).for_bucket(bucket);
-        send_request!(self, request.with_timeout(0), Idempotency::AtMostOnce, Response::Bucket(bucket) => bucket)
+        send_request!(
+            self,
+            request.with_timeout(0),
+            Idempotency::AtMostOnce,
+            Response::Bucket(bucket) => bucket
+        )
     }
 
     /// Waits, without a timeout, until enough nodes have built the index to serve queries.
@@ -195,18 +210,33 @@ impl Admin {
 
     /// Returns the settings of all buckets, ordered by name.
     pub async fn buckets(&self) -> Result<Vec<BucketInfo>> {
-        send_request!(self, BucketRequest::List.with_timeout(0), Idempotency::Read, Response::Buckets(all) => all)
+        send_request!(
+            self,
+            BucketRequest::List.with_timeout(0),
+            Idempotency::Read,
+            Response::Buckets(all) => all
+        )
     }
 
     /// Returns the grants, the revocations, and the credentials in use. Needs the role `admin`.
     pub async fn access(&self) -> Result<AccessReply> {
-        send_request!(self, AccessRequest::List.with_timeout(0), Idempotency::Read, Response::Access(reply) => *reply)
+        send_request!(
+            self,
+            AccessRequest::List.with_timeout(0),
+            Idempotency::Read,
+            Response::Access(reply) => *reply
+        )
     }
 
     /// Changes a grant or a revocation. The reply names the nodes that have not confirmed the change.
     pub async fn change_access(&self, change: AccessChange) -> Result<AccessReply> {
         let request = AccessRequest::Change(change);
-        send_request!(self, request.with_timeout(0), Idempotency::AtMostOnce, Response::Access(reply) => *reply)
+        send_request!(
+            self,
+            request.with_timeout(0),
+            Idempotency::AtMostOnce,
+            Response::Access(reply) => *reply
+        )
     }
 
     /// Returns the state of the cluster, as one node knows it. Succeeds even if some nodes are down.
@@ -284,7 +314,12 @@ impl Admin {
 
     /// Returns the plan for the staged ring changes: which replicas would move between which nodes.
     pub async fn plan(&self) -> Result<RingPlan> {
-        send_request!(self, RingRequest::Plan.with_timeout(0), Idempotency::Read, Response::Plan(plan) => *plan)
+        send_request!(
+            self,
+            RingRequest::Plan.with_timeout(0),
+            Idempotency::Read,
+            Response::Plan(plan) => *plan
+        )
     }
 
     /// Commits the staged ring changes. `digest` identifies the plan that the caller has reviewed.
@@ -403,7 +438,12 @@ impl Admin {
         let request = MaintenanceRequest::TransferShare {
             percent: Some(percent),
         };
-        send_request!(self, request.with_timeout(0), Idempotency::Idempotent, Response::Maintenance(_) => percent)
+        send_request!(
+            self,
+            request.with_timeout(0),
+            Idempotency::Idempotent,
+            Response::Maintenance(_) => percent
+        )
     }
 
     /// Completes a rolling upgrade, and returns the new cluster version. Afterwards no node can be rolled

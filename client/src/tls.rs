@@ -35,10 +35,7 @@ use rustls::{
 pub use identity::{Identity, IdentityError, Role};
 
 use crate::transport::settings;
-
-/// The server name in the handshake. It is the same for all nodes, since host names are not
-/// checked.
-pub const SERVER_NAME: &str = "quorate";
+pub use crate::transport::settings::SERVER_NAME;
 
 /// The protocol of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -380,21 +380,6 @@ async fn create_bucket_is_not_retried_after_lost_connection() {
 }
 
 #[tokio::test]
-async fn connect_reports_unreachable_if_all_nodes_are_down() {
-    let mut cluster = MockCluster::start(2, store_handler());
-    cluster.kill(0);
-    cluster.kill(1);
-    let client = Client::builder(&cluster.profile)
-        .timeout(Duration::from_millis(300))
-        .connect()
-        .await;
-    let Err(ConnectError::Unreachable { tried }) = client else {
-        panic!("{client:?}");
-    };
-    assert_eq!(tried.len(), 2);
-}
-
-#[tokio::test]
 async fn connect_succeeds_with_one_live_seed_node() {
     let mut cluster = MockCluster::start(3, store_handler());
     cluster.kill(0);
@@ -484,6 +469,7 @@ async fn connect_fails_fast_on_closed_ports() {
     else {
         panic!("expected all nodes to be unreachable");
     };
+    assert_eq!(tried.len(), 3);
     assert!(tried.iter().all(|why| why.contains("refused")), "{tried:?}");
 }
 

@@ -71,7 +71,8 @@ enum DetectorInput {
 fn any_input() -> impl Strategy<Value = DetectorInput> {
     let updates = prop::collection::vec((0..20_u64, any::<u64>(), any_state()), 0..100);
     prop_oneof![
-        3 => (0..20_u64, any_kind(), updates).prop_map(|(from, kind, updates)| DetectorInput::Receive(from, kind, updates)),
+        3 => (0..20_u64, any_kind(), updates)
+            .prop_map(|(from, kind, updates)| DetectorInput::Receive(from, kind, updates)),
         2 => (0..3_000_u64).prop_map(DetectorInput::Wait),
     ]
 }

@@ -215,7 +215,9 @@ fn any_update() -> impl Strategy<Value = MemberUpdate> {
 
 proptest! {
     #[test]
-    fn update_merge_is_commutative_associative_and_idempotent(a in any_update(), b in any_update(), c in any_update()) {
+    fn update_merge_is_commutative_associative_and_idempotent(
+        a in any_update(), b in any_update(), c in any_update()
+    ) {
         let merge = |x: MemberUpdate, y: MemberUpdate| if y.supersedes(&x) { y } else { x };
         prop_assert_eq!(merge(a, b), merge(b, a));
         prop_assert_eq!(merge(merge(a, b), c), merge(a, merge(b, c)));

@@ -8,7 +8,7 @@
 //! | modules | role |
 //! |---|---|
 //! | `failure`, `files`, `help_examples`, `terminal` | errors, input and output that all commands share |
-//! | `bulk`, `data`, `maintenance`, `cluster`, `node_setup` | one group of commands each, with their arguments |
+//! | `bulk`, `data`, `maintenance`, `cluster`, `node_setup` | groups of commands and their arguments |
 //! | `arguments`, `help` | the complete command line, and the help that is generated from it |
 //! | `dispatch` | connects to the cluster and runs a parsed command |
 //! | `shell` | the interactive prompt |

@@ -8,8 +8,8 @@
 //!
 //! # Example
 //!
-//! A lookup is [`Token::for_key`] (`token.rs`) followed by [`Ring::owners`] (`ring.rs`). `partition_assignment.rs` builds
-//! the preference lists.
+//! A lookup is [`Token::for_key`] (`token.rs`) followed by [`Ring::owners`] (`ring.rs`).
+//! `partition_assignment.rs` builds the preference lists.
 //!
 //! ```
 //! use quorate_ring::{Member, PartitionCount, Placement, Ring, Token};
@@ -25,7 +25,7 @@
 //! let token = Token::for_key(seed, "carts", b"anna");
 //! let placement = Placement::new(replicas);
 //! assert_eq!(ring.owners(token, placement).len(), 3);
-//! assert_eq!(ring.fallbacks(partitions.of(token), placement).count(), 2);
+//! assert_eq!(ring.fallbacks(partitions.partition_of_token(token), placement).count(), 2);
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!

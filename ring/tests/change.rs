@@ -351,7 +351,9 @@ proptest! {
     }
 
     #[test]
-    fn decoding_corrupt_cluster_config_never_panics(at in 0_usize..2000, flip in 1_u8..=255, cut in 0_usize..2000) {
+    fn decoding_corrupt_cluster_config_never_panics(
+        at in 0_usize..2000, flip in 1_u8..=255, cut in 0_usize..2000
+    ) {
         let stable = initial_config(3, 8);
         let next = stable.ring.next_ring((0..4).map(member).collect()).unwrap();
         let mut bytes = stable.begin_change(next, Vec::new(), "x".to_owned(), uuid).to_bytes();

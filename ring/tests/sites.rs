@@ -61,7 +61,10 @@ proptest! {
         let plan = plan(&config, &[("b", default)], &[Change::Join(member("us", us))]).unwrap();
         prop_assert_eq!(&Ring::from_bytes(&plan.ring.to_bytes()).unwrap(), &plan.ring);
         for partition in (0..32).map(Partition) {
-            prop_assert_eq!(plan.ring.preference_list("eu", partition, 5), config.ring.preference_list("eu", partition, 5));
+            prop_assert_eq!(
+                plan.ring.preference_list("eu", partition, 5),
+                config.ring.preference_list("eu", partition, 5)
+            );
             for (owners, nodes) in config.ring.site_owners(partition, default).zip([eu, us]) {
                 let fallbacks = config.ring.fallbacks_in_site(partition, owners);
                 let all: Vec<_> = owners.nodes.iter().copied().chain(fallbacks).collect();

@@ -61,7 +61,6 @@ fn revoked_users(cluster: &TestCluster, node: usize) -> Vec<String> {
 }
 
 #[test]
-#[cfg_attr(unoptimised, ignore = "second tier")]
 fn revocation_reports_unconfirmed_nodes_and_reaches_them_later() {
     let mut cluster = with_long_timeouts(590, 0);
     cluster.world.crash(3, None);

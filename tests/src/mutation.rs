@@ -1,8 +1,8 @@
 //! Mutation testing: inserts mutants in a copy of the sources, and checks that the tests find them.
 //!
 //! [`runner`] builds all mutants in `tests/mutants` (see [`mutant`] for their format) into one copy of the
-//! sources ([`source_copy`]), enables one mutant at a time, and runs a [`detecting_tests`]. The run-time switches exist
-//! only in that copy.
+//! sources ([`source_copy`]), enables one mutant at a time, and runs the [`detecting_tests`]. The run-time
+//! switches exist only in that copy.
 
 pub mod detecting_tests;
 pub mod mutant;

@@ -35,7 +35,7 @@ pub enum RequestResult {
     Siblings(Vec<OpIndex>, Option<ReadContext>),
     /// The node returned an error with this code.
     Failed(ErrorCode),
-    /// The request timed out, or the connection was refused.
+    /// The request timed out, or the node was not listening.
     NoResponse,
 }
 

@@ -61,6 +61,8 @@ const KEPT: &[&str] = &[
     "answered:",
     ".answered",
     "BadAnswer",
+    "HeartbeatAnswer",
+    "\"founding.",
     ".damaged",
     "damaged:",
     "damaged_",

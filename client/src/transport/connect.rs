@@ -14,12 +14,12 @@ use std::{
 use quinn::{ClientConfig, Connection, Endpoint, TokioRuntime};
 use tokio::{net::UdpSocket, task::JoinSet, time::timeout};
 
+use super::settings::SERVER_NAME;
 use super::{
     connect_failure::ConnectFailure,
     dns::{DnsFailure, Resolver},
     endpoint::{EndpointKeys, bind},
 };
-use crate::tls::SERVER_NAME;
 
 const CONNECT_STAGGER: Duration = Duration::from_millis(250);
 

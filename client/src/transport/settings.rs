@@ -10,6 +10,10 @@ use quinn::{
     congestion::CubicConfig,
 };
 
+/// The server name in the handshake. It is the same for all nodes, since host names are not
+/// checked.
+pub const SERVER_NAME: &str = "quorate";
+
 /// The QUIC flow-control window of a connection: the most bytes that a peer may have in flight on it.
 const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 /// The maximum number of bytes that a peer may have in flight on one stream: half of the connection's window.

@@ -121,7 +121,8 @@ mod tests {
 
     #[test]
     fn upgrade_ignores_the_message_of_a_typed_error() {
-        let sent = ErrorBody::new(ErrorCode::Conflict, "it was cancelled by its client").not_applied();
+        let sent =
+            ErrorBody::new(ErrorCode::Conflict, "it was cancelled by its client").not_applied();
         let mut received = sent.clone();
         infer_new_error_fields(&mut received);
         assert_eq!(received, sent);

@@ -315,8 +315,8 @@ pub fn append_cancel(out: &mut BytesMut, id: u64) {
 /// Initial buffer size for a body that is still arriving. The buffer grows with the bytes received.
 const INITIAL_BODY_BUFFER_BYTES: usize = 64 << 10;
 
-/// Splits a stream into frames, without IO. Pass received bytes to [`push_bytes`](Self::push_bytes), then call
-/// [`next_frame`](Self::next_frame) until it returns `None`.
+/// Splits a stream into frames, without IO. Pass received bytes to [`push_bytes`](Self::push_bytes), then
+/// call [`next_frame`](Self::next_frame) until it returns `None`.
 ///
 /// A body that arrives in one chunk is not copied. Other bodies are copied once, and partly twice if
 /// above 64 KiB. For one frame, the reader holds at most four times the bytes received, plus 64 KiB,

@@ -81,8 +81,9 @@ impl OpIdAllocator {
         u128::from(date_ms) << TIMESTAMP_SHIFT | undated
     }
 
-    /// Completes the write with this `id` from [`allocate_op_id`](Self::allocate_op_id). Its writer is reused only if the write
-    /// succeeded in one attempt or failed its precondition. Without this call, it is never reused.
+    /// Completes the write with this `id` from [`allocate_op_id`](Self::allocate_op_id). Its writer is reused
+    /// only if the write succeeded in one attempt or failed its precondition. Without this call, it is never
+    /// reused.
     pub fn release_op_id(&mut self, id: u128, response: Result<&Response, &ErrorBody>) {
         let is_definite = match response {
             Ok(Response::Written(reply)) => !reply.resent,

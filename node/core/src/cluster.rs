@@ -254,7 +254,8 @@ impl Cluster {
         AccessTable::from_config(config).map(drop)
     }
 
-    /// Switches to `config`, which must be [readable](Self::check_config_decodable). Returns the previous one.
+    /// Switches to `config`, which must be [readable](Self::check_config_decodable). Returns the previous
+    /// one.
     pub(crate) fn adopt_config(&mut self, config: &Arc<ClusterConfig>) -> Arc<ClusterConfig> {
         assert!(
             self.config.epoch < config.epoch,

@@ -481,7 +481,12 @@ impl Replica {
                 self.corruptions.on_corruption_found(&corruption);
                 let id = self.corruptions.corruption_id_at(corruption.location());
                 // Report the corruption only if no merge that repairs it is queued already.
-                let recovery = |(_, job): &(_, Job)| matches!(job, Job::Merge(merge) if merge.repairs_corruption == id);
+                let recovery = |(_, job): &(_, Job)| {
+                    matches!(
+                        job,
+                        Job::Merge(merge) if merge.repairs_corruption == id
+                    )
+                };
                 if !entry.queue.iter().any(recovery) {
                     self.corruption_reports.push_back(corruption);
                 }

@@ -60,7 +60,8 @@ pub fn fill_salvage_versions(row: &mut QuarantineRow, state: &VersionSet, now_ms
     row.corrupt = false;
 }
 
-/// Adds the document conflicts that [`to_version_with_conflicts`] has omitted, as far as they fit in a response frame.
+/// Adds the document conflicts that [`to_version_with_conflicts`] has omitted, as far as they fit in a
+/// response frame.
 pub(crate) fn add_omitted_conflicts(state: &VersionSet, versions: &mut [Version]) {
     for version in versions
         .iter_mut()

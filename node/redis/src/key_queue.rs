@@ -14,14 +14,17 @@
 //! In buckets that are not strong, a write replaces what was read, and two nodes may write at the
 //! same time. Then the bucket's mode decides what is kept.
 
+mod error_replies;
+
 use std::collections::VecDeque;
 
 use bytes::Bytes;
 use quorate_wire::{
-    ErrorBody, ErrorCode, GetReply, GetRequest, Mode, Name, Request, Response, UpdateKind, Version,
-    WriteReply, WriteRequest,
+    ErrorCode, GetReply, GetRequest, Mode, Name, Request, Response, UpdateKind, WriteReply,
+    WriteRequest,
 };
 
+pub use self::error_replies::{error_reply, key_siblings_error, siblings_error};
 use crate::{
     command::{CausalPut, KeyCommand, KeyEffect},
     commands::Env,
@@ -698,34 +701,6 @@ fn value_fits_limit(entry: &KeyState, size_bound: &mut usize, max: usize) -> boo
     *size_bound <= max
 }
 
-/// Returns a `SIBLINGS` error if the record has conflicting values. For a hash field or set member (a
-/// non-empty `sort`), siblings with equal values do not conflict.
-#[must_use]
-pub fn siblings_error(sort: &[u8], siblings: &[Version]) -> Option<Reply> {
-    let count = siblings.len();
-    let Some((_, field)) = sort.split_first() else {
-        return (count > 1).then(|| key_siblings_error(count));
-    };
-    siblings
-        .iter()
-        .any(|other| other.value != siblings[0].value)
-        .then(|| {
-            let field = field.escape_ascii();
-            Reply::Error(format!(
-                "SIBLINGS the field '{field}' has {count} conflicting values; HSET replaces them"
-            ))
-        })
-}
-
-/// Returns the error for a command that finds siblings instead of one value.
-#[must_use]
-pub fn key_siblings_error(count: usize) -> Reply {
-    Reply::Error(format!(
-        "SIBLINGS the key has {count} conflicting values; read them with QUORATE.GET, and write the \
-         merged one with QUORATE.PUT"
-    ))
-}
-
 /// Returns the key's state, version and context after a successful write.
 fn state_after_write(entry: KeyState, reply: &WriteReply) -> StateBeforeBatch {
     StateBeforeBatch {
@@ -771,32 +746,6 @@ fn fail_submissions<W>(jobs: Vec<Submission<W>>, error: &Reply, done: &mut Vec<(
         };
         done.push((job.waiter, Err(error)));
     }
-}
-
-/// Converts a node's error into a Redis error, whose first word tells client libraries whether to
-/// retry.
-#[must_use]
-pub fn error_reply(error: &ErrorBody) -> Reply {
-    if error.code == ErrorCode::UnknownOutcome {
-        // Replace the node's message, which mentions operation ids; Redis clients do not have those.
-        let message = "UNKNOWN the command may have been applied: too few replicas responded in \
-             time. Read the key before you try again";
-        return Reply::Error(message.to_owned());
-    }
-    if error.code == ErrorCode::UnknownBucket {
-        let message = "TRYAGAIN the bucket of this database was just dropped or replaced, or cannot be \
-             created until the current ring change finishes";
-        return Reply::Error(message.to_owned());
-    }
-    let kinds = [
-        (ErrorCode::Unavailable, "CLUSTERDOWN"),
-        (ErrorCode::Stale, "CLUSTERDOWN"),
-        (ErrorCode::Overloaded, "TRYAGAIN"),
-        (ErrorCode::Denied, "NOPERM"),
-    ];
-    let kind = kinds.iter().find(|(code, _)| *code == error.code);
-    let kind = kind.map_or("ERR", |(_, kind)| kind);
-    Reply::Error(format!("{kind} {}", error.message))
 }
 
 #[cfg(test)]

@@ -7,8 +7,8 @@
 //! at a blocking pop goes through the same queue.
 //!
 //! In a sorted bucket, each hash field and set member is a separate item with its own queue, and
-//! [`command_plan`] splits a command into steps on those items. In a document bucket, each document appears as
-//! a hash. [`rdb`] reads Redis and Valkey snapshots for `quorate import`.
+//! [`command_plan`] splits a command into steps on those items. In a document bucket, each document appears
+//! as a hash. [`rdb`] reads Redis and Valkey snapshots for `quorate import`.
 //!
 //! This crate does no IO and reads no clock; `quorate-server` handles the connections.
 //!

@@ -1,4 +1,4 @@
-//! The commands that read or write whole buckets: `import`, `export`, `change_feed`, `backup` and `restore`.
+//! The commands that read or write whole buckets: `import`, `export`, `feed`, `backup` and `restore`.
 
 mod backup;
 mod batcher;

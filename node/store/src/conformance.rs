@@ -513,7 +513,13 @@ proptest! {
             let mut memory = MemoryFixture::default();
             let mut disk = DiskFixture::new(kind);
             for step in steps.iter().chain([&EngineOp::Reopen]) {
-                prop_assert_eq!(apply_engine_op(&mut memory, step), apply_engine_op(&mut disk, step), "{}: {:?}", kind, step);
+                prop_assert_eq!(
+                    apply_engine_op(&mut memory, step),
+                    apply_engine_op(&mut disk, step),
+                    "{}: {:?}",
+                    kind,
+                    step
+                );
             }
         }
     }

@@ -227,8 +227,8 @@ impl DataDirectory {
         remove_folder(&self.repair_staging_path())
     }
 
-    /// Replaces the closed engine by the one in [`repair_staging_path`](Self::repair_staging_path). If the process dies after
-    /// the first rename, the next process completes the replacement.
+    /// Replaces the closed engine by the one in [`repair_staging_path`](Self::repair_staging_path). If the
+    /// process dies after the first rename, the next process completes the replacement.
     #[cfg(feature = "rocksdb")]
     pub(super) fn install_repaired_engine(&self) -> io::Result<()> {
         File::open(self.repair_staging_path())?.sync_all()?;

@@ -1,4 +1,5 @@
-//! Checks that this build reads data written by earlier releases. `old_release_compatibility/make` creates the fixtures.
+//! Checks that this build reads data written by earlier releases. `old_release_compatibility/make` creates
+//! the fixtures.
 //!
 //! `0.3.0-finalized` is the cluster of `0.3.0` after release 0.4.0 has finalized it and stored new hints.
 

@@ -122,7 +122,9 @@ fn admin_request_rows() -> [Vec<(Permission, Request)>; 4] {
     let bucket = rows! { BucketRequest:
         BucketRequest::List => [(Login, BucketRequest::List)],
         BucketRequest::Show { .. } => [(Read, BucketRequest::Show { name: name() })],
-        BucketRequest::Change { .. } => [(Admin, BucketChange::Create(BucketOptions::default()).for_bucket(name()))],
+        BucketRequest::Change { .. } => [
+            (Admin, BucketChange::Create(BucketOptions::default()).for_bucket(name())),
+        ],
     };
     let ring = rows! { RingRequest:
         RingRequest::Stage(_) => [(Admin, RingRequest::Stage(StagedChange::Leave { node: name() }))],
@@ -225,7 +227,9 @@ fn quic_rows() -> Vec<(Permission, Request)> {
         Request::Get(_) => [(Read, Request::Get(get))],
         Request::Put(_) => [(Write, Request::Put(write.clone()))],
         Request::Restore(_) => [(Admin, Request::Restore(write.clone()))],
-        Request::WriteBatch(_) => [(Write, batch(&write, None)), (Admin, batch(&write, Some(Box::default())))],
+        Request::WriteBatch(_) => [
+            (Write, batch(&write, None)), (Admin, batch(&write, Some(Box::default()))),
+        ],
         Request::Delete(_) => [(Write, Request::Delete(write))],
         Request::Keys(_) => [(Read, Request::Keys(keys))],
         Request::Query(_) => [(Read, Request::Query(items)), (Read, Request::Query(index))],

@@ -389,8 +389,8 @@ impl World {
         rings.all(|ring| ring.members().len() > 1)
     }
 
-    /// Notifies the read-consistency oracle that a node may have lost its copies, by calling `record` for each
-    /// key that the node may own.
+    /// Notifies the read-consistency oracle that a node may have lost its copies, by calling `record` for
+    /// each key that the node may own.
     fn record_lost_copies(&mut self, node: usize, record: fn(&mut ReadOracle, u32, u64)) {
         let moves = self.options.ring_interval.is_some();
         for key in 0..self.layout.owners.len() {

@@ -4,8 +4,8 @@
 //! quorum read, before it began. `if-absent` must fail if such a version is live, and `if-match` must fail if
 //! its client had not seen that version. Concurrent writes may both succeed, and become siblings.
 //!
-//! A rejection must be definite (see `failed_writes_not_applied`) and justified. `if-absent` never fails for a key
-//! that was never written, and `if-match` never fails if its client had seen every write.
+//! A rejection must be definite (see `failed_writes_not_applied`) and justified. `if-absent` never fails for
+//! a key that was never written, and `if-match` never fails if its client had seen every write.
 //!
 //! These checks skip retries, which may encounter their own first attempt. However, no attempt may pass its
 //! condition while its own coordinator holds a conflicting value, whatever the quorum.

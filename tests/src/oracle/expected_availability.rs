@@ -567,7 +567,10 @@ impl World {
         };
         for OpenRequest { attempt, .. } in self.processes[forwarder].open_requests.values() {
             let is_justified = if error.code == ErrorCode::TooManySiblings {
-                matches!(attempt.call, Call::Write(index) if self.has_many_siblings(self.history.op(index).key))
+                matches!(
+                    attempt.call,
+                    Call::Write(index) if self.has_many_siblings(self.history.op(index).key)
+                )
             } else {
                 error.limit == Some(Limit::FutureDate)
                     && self.check_op_id_date(&attempt.request, response).is_ok()

@@ -361,7 +361,7 @@ impl Register {
         let action = &self.actions[&op];
         let result = &self.results[&op];
         let detail = format!(
-            "operation {op} ({action:?}) was answered {result:?}, which none of {count} states explains; \
+            "operation {op} ({action:?}) returned {result:?}, which none of {count} states explains; \
              possible before: {longest:?}"
         );
         Err(Violation::new(GUARANTEE, at, detail))

@@ -200,7 +200,8 @@ impl Outbox {
         self.internal_events.push_back(event);
     }
 
-    /// Queues an internal event like [`emit_internal`](Self::emit_internal), but ahead of all other queued work.
+    /// Queues an internal event like [`emit_internal`](Self::emit_internal), but ahead of all other queued
+    /// work.
     pub(crate) fn emit_urgent(&mut self, event: InternalEvent) {
         self.urgent_events.push_back(event);
     }
@@ -300,7 +301,10 @@ impl Outbox {
     /// True if this GC epoch of `slot`, or a higher one, is being written to disk.
     pub(crate) fn is_storing_gc_epoch(&self, slot: u8, gc_epoch: GcEpoch) -> bool {
         self.continuations.values().any(|then| {
-            matches!(then, AfterPersistAction::GcEpochRaised(raise) if raise.slot == slot && gc_epoch <= raise.gc_epoch)
+            matches!(
+                then,
+                AfterPersistAction::GcEpochRaised(raise) if raise.slot == slot && gc_epoch <= raise.gc_epoch
+            )
         })
     }
 

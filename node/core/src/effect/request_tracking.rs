@@ -96,7 +96,8 @@ impl RequestTracker {
         }
     }
 
-    /// Counts a client's request, and makes it current until [`clear_current_request`](Self::clear_current_request).
+    /// Counts a client's request, and makes it current until
+    /// [`clear_current_request`](Self::clear_current_request).
     pub(crate) fn begin(
         &mut self,
         now: ClockReading,
@@ -196,7 +197,8 @@ impl RequestTracker {
         }
     }
 
-    /// Makes the request of an operation current, until [`clear_current_request`](Self::clear_current_request).
+    /// Makes the request of an operation current, until
+    /// [`clear_current_request`](Self::clear_current_request).
     pub(crate) fn set_current_request(&mut self, now: ClockReading, operation: OpHandle) {
         self.now = now;
         let requesters = self.by_operation.get(&operation);

@@ -1,7 +1,7 @@
 //! Agreement on the cluster configuration, which holds the ring, buckets, grants and cluster version.
 //!
-//! [`ConfigAgreement`] gets one configuration chosen for each epoch, and stores it. The node adopts it once it is
-//! on disk. `paxos` and `paxos_driver` implement the consensus, on opaque bytes.
+//! [`ConfigAgreement`] gets one configuration chosen for each epoch, and stores it. The node adopts it once
+//! it is on disk. `paxos` and `paxos_driver` implement the consensus, on opaque bytes.
 //!
 //! The other modules decide what to propose, or apply the result:
 //!

@@ -1,8 +1,9 @@
 //! Moves data to match the cluster configuration.
 //!
-//! [`Rebalancer`] pulls the ranges that this node gains (`transfer`) or has lost (`lost_range_refill`), and hands over
-//! those that it gives away (`unowned_cleanup`). It only reads the configuration. Two modules propose a new one when
-//! data has arrived: `phases` for a ring change, and `node_rebuild` for a node that lost its data directory.
+//! [`Rebalancer`] pulls the ranges that this node gains (`transfer`) or has lost (`lost_range_refill`), and
+//! hands over those that it gives away (`unowned_cleanup`). It only reads the configuration. Two modules
+//! propose a new one when data has arrived: `phases` for a ring change, and `node_rebuild` for a node that
+//! lost its data directory.
 //!
 //! Not decided here: how a configuration is chosen (`agreement`).
 

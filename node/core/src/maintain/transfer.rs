@@ -7,7 +7,8 @@
 //! - `plan` says which ranges are pulled, and from whom.
 //! - `queue` says which transfers run now.
 //! - `progress` keeps the cursors of one plan, and says which of them outlast a restart or an epoch.
-//! - `pull` runs one transfer: a pipeline of `page_fetcher`, which gets the pages, and `page_merger`, which stores them.
+//! - `pull` runs one transfer: a pipeline of `page_fetcher`, which gets the pages, and `page_merger`, which
+//!   stores them.
 //! - `stall_reports` describes what a plan without progress is waiting for.
 //!
 //! Not decided here: when transfers are planned, and what follows them (`rebalance`).

@@ -1,7 +1,7 @@
 //! The call by which a node reads one page of a range from the store of a peer, or from its own.
 //!
-//! Listings, queries, feeds, transfers and `verify` all use it. They differ in their [`RangeReadPurpose`], which
-//! says what the rows are, and in their [`EpochFence`].
+//! Listings, queries, feeds, transfers and `verify` all use it. They differ in their [`RangeReadPurpose`],
+//! which says what the rows are, and in their [`EpochFence`].
 
 use std::{collections::BTreeSet, fmt};
 
@@ -245,7 +245,8 @@ pub enum PageExtra {
         /// The share of its time that the source grants to background work, in thousandths.
         #[serde(rename = "share")]
         time_share: u32,
-        /// The parts of the range in which the source may lack records. Needs the format gate `LOST_RANGE_REPORTS_GATE`.
+        /// The parts of the range in which the source may lack records. Needs the format gate
+        /// `LOST_RANGE_REPORTS_GATE`.
         #[serde(default, skip_serializing_if = "MissingRanges::is_empty")]
         missing: MissingRanges,
     },

@@ -5,8 +5,8 @@
 //! other side has seen it and no longer holds it. Everything rests on one rule: *if a version vector covers
 //! (a, n), then the same state has seen every (a, m) with m < n*, either live or superseded.
 //! [`new_actor_rules`] decides when a node must stop using an actor, because it can no longer prove that
-//! rule. [`apply_client_write`] and [`merge_remote_state`] are the only two functions that change a version set on a
-//! replica.
+//! rule. [`apply_client_write`] and [`merge_remote_state`] are the only two functions that change a version
+//! set on a replica.
 //!
 //! An [`Actor`] is the id of an entry in a version vector: a node and an *actor epoch*.
 //!

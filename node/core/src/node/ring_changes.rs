@@ -192,7 +192,8 @@ impl Components {
             }
             RingMessage::FetchConfig => cx.send_config(from),
             RingMessage::ProgressReport(progress) => {
-                // A nonzero id requests our report. `on_progress_report` responds to a peer's first one in an epoch.
+                // A nonzero id requests our report. `on_progress_report` responds to a peer's first one in an
+                // epoch.
                 if id != RpcId(0) && self.reports.latest_from(from).is_some() {
                     self.send_progress(cx, from);
                 }

@@ -287,8 +287,8 @@ impl<'a> StateView<'a> {
         self.shared.cluster.gossip.process_identity()
     }
 
-    /// Returns the [`gossip_process_id`](Self::gossip_process_id) of the process that gossip sees running as `node`,
-    /// directly or through other members.
+    /// Returns the [`gossip_process_id`](Self::gossip_process_id) of the process that gossip sees running as
+    /// `node`, directly or through other members.
     #[must_use]
     pub fn peer_gossip_process_id(self, node: NodeId) -> Option<(quorate_ring::NodeUuid, u64)> {
         let cluster = &self.shared.cluster;

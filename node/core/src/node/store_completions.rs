@@ -1,7 +1,7 @@
 //! Routes the store's completions to the components that issued the commands.
 //!
-//! The outbox records a [`ScanPurpose`] for each scan, and a [`AfterPersistAction`] for each write of the node's
-//! own state. All other writes belong to the replica.
+//! The outbox records a [`ScanPurpose`] for each scan, and an [`AfterPersistAction`] for each write of the
+//! node's own state. All other writes belong to the replica.
 
 use bytes::Bytes;
 use quorate_wire::Limit;

@@ -1,7 +1,7 @@
 //! Proves that keys are absent, so that a transfer can store them without reading each one.
 //!
-//! A [`RangeWriteTracker`] starts before a scan of its range, and records every key that is written from then on.
-//! A key is *known absent* if the scan passed its position without finding it, and the tracker has not
+//! A [`RangeWriteTracker`] starts before a scan of its range, and records every key that is written from then
+//! on. A key is *known absent* if the scan passed its position without finding it, and the tracker has not
 //! recorded it. Any earlier write shows up in one of the two; a later write finds the key active, and merges.
 //!
 //! Likewise, the cleanup after a ring change deletes a scanned record without reading it again, unless the

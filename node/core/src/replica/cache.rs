@@ -154,9 +154,7 @@ impl RecordCache {
         let entry = self
             .records
             .entry(cache_key)
-            .and_modify(|entry| {
-                self.bytes -= self::entry_memory_bytes(&entry.key, entry.stored_bytes)
-            })
+            .and_modify(|entry| self.bytes -= entry_memory_bytes(&entry.key, entry.stored_bytes))
             .or_insert_with(|| {
                 self.eviction_queue.push_back(cache_key);
                 CachedRecord::empty(location)

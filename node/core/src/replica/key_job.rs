@@ -232,8 +232,8 @@ pub(crate) enum Job {
     /// Deletes the record if it still has these bytes and no write is in progress. The caller has
     /// confirmed that the key's owners hold it. Empty bytes mean that the key must be absent.
     ///
-    /// The caller passes the decoded record if a [range tracker](super::absent_key_tracking) has just proved it
-    /// unchanged. The read is then skipped.
+    /// The caller passes the decoded record if a [range tracker](super::absent_key_tracking) has just proved
+    /// it unchanged. The read is then skipped.
     DeleteIfUnchanged(Bytes, Option<Arc<StoredRecord>>),
     /// Moves the record into quarantine if it still has these bytes. The number is the current time in
     /// Unix milliseconds. The record is so old that tombstones of its key may have been purged

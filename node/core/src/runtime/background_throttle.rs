@@ -37,8 +37,8 @@ const TIME_SHARE_MIN: u32 = 20;
 /// in thousandths. It rises from its minimum to half of the time in 30 s.
 const TIME_SHARE_INCREMENT: u32 = 3;
 const MEASUREMENT_WINDOW: Duration = Duration::from_millis(200);
-/// The length of a cycle, in measurement windows. All background jobs pause in the first `BASELINE_PAUSE_WINDOWS`
-/// windows of each cycle, so that request latency can be measured without them.
+/// The length of a cycle, in measurement windows. All background jobs pause in the first
+/// `BASELINE_PAUSE_WINDOWS` windows of each cycle, so that request latency can be measured without them.
 const BASELINE_CYCLE_WINDOWS: u32 = 16;
 const BASELINE_PAUSE_WINDOWS: u32 = 2;
 /// A background job's step can still slow down requests for this many measurement windows afterwards.

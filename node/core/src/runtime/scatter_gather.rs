@@ -246,7 +246,8 @@ impl<C: Call, A> Gather<C, A> {
             })
     }
 
-    /// Ends the round, and returns its responses. The id is unchanged until [`begin_next_round`](Self::begin_next_round).
+    /// Ends the round, and returns its responses. The id is unchanged until
+    /// [`begin_next_round`](Self::begin_next_round).
     pub(crate) fn take_responses(&mut self) -> LiteMap<NodeId, A> {
         self.timer = None;
         let nodes = std::mem::take(&mut self.nodes).into_iter();

@@ -5,8 +5,8 @@
 //!
 //! 1. **Preparing** (`pre_read_phase`). A conditional or retried write first reads the key from a quorum. An
 //!    ordinary put skips this phase.
-//! 2. **Applying** (`apply_locally`). The local replica creates the new version, which supersedes the versions in
-//!    the client's context, and starts to write it to disk.
+//! 2. **Applying** (`apply_locally`). The local replica creates the new version, which supersedes the
+//!    versions in the client's context, and starts to write it to disk.
 //! 3. **Replicating** (`replicate`). Meanwhile, the coordinator sends the record to the other replicas, or to
 //!    fallback nodes in place of those that are down. It responds once W nodes have stored the record.
 //!

@@ -48,7 +48,8 @@ pub enum Table {
     Index = 6,
     /// The logs of [feeds](super::feed), written in the same batches as the records.
     Feed = 7,
-    /// The records [due for expiry or GC](super::expiry_gc_schedule), written in the same batches as the records.
+    /// The records [due for expiry or GC](super::expiry_gc_schedule), written in the same batches as the
+    /// records.
     DueWork = 8,
 }
 

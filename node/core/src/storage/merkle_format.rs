@@ -124,7 +124,8 @@ pub(crate) fn delete_collection_section(end: &RecordKey) -> Write {
     }
 }
 
-/// Reverses [`put_collection_section`]. The section's start is returned as key bytes only, without token and bucket.
+/// Reverses [`put_collection_section`]. The section's start is returned as key bytes only, without token and
+/// bucket.
 pub(crate) fn parse_collection_section(
     key: &Bytes,
     value: &Bytes,

@@ -366,7 +366,10 @@ mod tests {
             let last = (1_u32 << depth) - 1;
             for bits in [0, last / 2, last] {
                 let prefix = TokenPrefix::new(depth, bits).unwrap();
-                prop_assert_eq!(trie.range_hash(DEPTH.leaf_range(prefix)), naive_hash(&records, DEPTH.leaf_range(prefix)));
+                prop_assert_eq!(
+                    trie.range_hash(DEPTH.leaf_range(prefix)),
+                    naive_hash(&records, DEPTH.leaf_range(prefix))
+                );
                 let children = DEPTH.children(prefix).map(|child| trie.range_hash(DEPTH.leaf_range(child)));
                 if !DEPTH.is_leaf(prefix) && depth % 4 == 0 {
                     let sum = children.fold(0, u64::wrapping_add);
@@ -405,7 +408,8 @@ mod tests {
                 sum.wrapping_add(naive_hash(&records, *span))
             });
             prop_assert_eq!(trie.hash_of_intersection(ALL, &half), expected);
-            let parts = DEPTH.children(TokenPrefix::ROOT).map(|child| trie.hash_of_intersection(DEPTH.leaf_range(child), &half));
+            let parts = DEPTH.children(TokenPrefix::ROOT)
+                .map(|child| trie.hash_of_intersection(DEPTH.leaf_range(child), &half));
             prop_assert_eq!(parts.fold(0, u64::wrapping_add), expected);
         }
     }

@@ -7,8 +7,8 @@
 //! A zero in a term is written as `0 ff`, so entries are ordered by term, and then as their records are.
 //! Entries are local to their node: they are never sent, hashed, hinted or backed up.
 //!
-//! A value that cannot be fully indexed gets the term [`UNINDEXABLE_MARKER_TERM`]. An ordinary query, with its usual
-//! guarantees, can therefore count and list such values.
+//! A value that cannot be fully indexed gets the term [`UNINDEXABLE_MARKER_TERM`]. An ordinary query, with
+//! its usual guarantees, can therefore count and list such values.
 //!
 //! The one invariant: once a node has built an index, it has *at least* the entries of all values that it
 //! stores. It may have more, because a query reads each record that an entry names.

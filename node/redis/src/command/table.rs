@@ -48,7 +48,8 @@ pub static COMMANDS: &[CommandSpec] = &[
     server_spec("cluster", -2, &[NoData], Server::Cluster).with_access(Public),
     server_spec("command", -1, &[NoData], Server::Command).with_access(Public),
     server_spec("config", -2, &[NoData], Server::Config).with_access(Public),
-    keyspace_spec("copy", -3, &[Write], Keyspace::Copy).with_access(AccessScope::SourceDatabase).with_keys(TWO_KEYS),
+    keyspace_spec("copy", -3, &[Write], Keyspace::Copy)
+        .with_access(AccessScope::SourceDatabase).with_keys(TWO_KEYS),
     keyspace_spec("dbsize", 1, &[], Keyspace::DbSize),
     string_spec("decr", 2, &[Write, Counter], strings::decr).with_effect(|_| Adds(-1)),
     string_spec("decrby", 3, &[Write, Counter], strings::decrby).with_effect(KeyEffect::effect_of_decrby),
@@ -102,7 +103,8 @@ pub static COMMANDS: &[CommandSpec] = &[
     key_spec("lindex", 3, &[], lists::lindex),
     key_spec("linsert", 5, &[Write], lists::linsert),
     key_spec("llen", 2, &[], lists::llen),
-    cross_key_spec("lmove", TWO_KEYS).when_same_key(&key_spec("lmove", 5, &[Write], lists::lmove).with_keys(TWO_KEYS)),
+    cross_key_spec("lmove", TWO_KEYS)
+        .when_same_key(&key_spec("lmove", 5, &[Write], lists::lmove).with_keys(TWO_KEYS)),
     key_spec("lpop", -2, &[Write], lists::lpop),
     key_spec("lpos", -3, &[], lists::lpos),
     key_spec("lpush", -3, &[Write], lists::lpush),
@@ -113,7 +115,8 @@ pub static COMMANDS: &[CommandSpec] = &[
     key_spec("ltrim", 4, &[Write], lists::ltrim),
     server_spec("memory", -2, &[], Server::Memory),
     string_spec("mget", -2, &[], strings::get_or_nil).multi_key(1, Array),
-    string_spec("mset", -3, &[Write], strings::set_plain).multi_key(2, ReplyCombiner::Ok).with_effect(|_| Replaces),
+    string_spec("mset", -3, &[Write], strings::set_plain)
+        .multi_key(2, ReplyCombiner::Ok).with_effect(|_| Replaces),
     cross_key_spec("msetnx", KEY_VALUE_PAIRS),
     server_spec("multi", 1, &[Immediate, Unordered], Server::Multi).with_access(Public),
     server_spec("object", -2, &[], Server::Object),
@@ -125,7 +128,8 @@ pub static COMMANDS: &[CommandSpec] = &[
     string_spec("psetex", 4, &[Write], strings::psetex).with_effect(KeyEffect::effect_of_setex),
     subscribe_spec("psubscribe", SubscriptionKind::Pattern),
     key_spec("pttl", 2, &[], keys::pttl),
-    server_spec("publish", 3, &[Write, NoData], Server::Publish(SubscriptionKind::Channel)).with_access(AccessScope::FirstChannel),
+    server_spec("publish", 3, &[Write, NoData], Server::Publish(SubscriptionKind::Channel))
+        .with_access(AccessScope::FirstChannel),
     server_spec("pubsub", -2, &[NoData], Server::PubSub).with_access(AccessScope::NumSub),
     unsubscribe_spec("punsubscribe", SubscriptionKind::Pattern),
     server_spec("quit", -1, &[NoAuth, WhileSubscribed, Immediate], Server::Quit).with_access(Public),
@@ -165,7 +169,8 @@ pub static COMMANDS: &[CommandSpec] = &[
     key_spec("smismember", -3, &[], sets::smismember).sorted_items(Item::Exists, Each(1, Array)),
     cross_key_spec("smove", TWO_KEYS),
     key_spec("spop", -2, &[Write], sets::spop),
-    server_spec("spublish", 3, &[Write, NoData], Server::Publish(SubscriptionKind::Shard)).with_access(AccessScope::FirstChannel),
+    server_spec("spublish", 3, &[Write, NoData], Server::Publish(SubscriptionKind::Shard))
+        .with_access(AccessScope::FirstChannel),
     key_spec("srandmember", -2, &[], sets::srandmember).with_cost(CostModel::Count),
     key_spec("srem", -3, &[Write], sets::srem).sorted_items(Item::Del, Each(1, Sum)),
     key_spec("sscan", -3, &[], sets::sscan).with_cost(CostModel::Pattern).sorted_range(Range::SScan),
@@ -180,7 +185,8 @@ pub static COMMANDS: &[CommandSpec] = &[
     key_spec("touch", -2, &[], keys::exists).multi_key(1, Sum).sorted_range(Range::Exists),
     key_spec("ttl", 2, &[], keys::ttl),
     TYPE,
-    key_spec("unlink", -2, &[Write, Counter], keys::del).multi_key(1, Sum).with_effect(|_| Deletes).sorted_range(Range::Del),
+    key_spec("unlink", -2, &[Write, Counter], keys::del)
+        .multi_key(1, Sum).with_effect(|_| Deletes).sorted_range(Range::Del),
     unsubscribe_spec("unsubscribe", SubscriptionKind::Channel),
     server_spec("unwatch", 1, &[NoData, Unordered], Server::Unwatch).with_access(Public),
     server_spec("wait", 3, &[NoData], Server::Wait),

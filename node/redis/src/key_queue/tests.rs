@@ -9,7 +9,7 @@ use std::sync::{
 
 use bytes::BytesMut;
 use proptest::prelude::*;
-use quorate_wire::Version;
+use quorate_wire::{ErrorBody, Version};
 
 use super::*;
 use crate::{Deadline, command::lookup_and_check_arity, resp::Encoder};

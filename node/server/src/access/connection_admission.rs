@@ -34,7 +34,8 @@ const UNAUTHENTICATED_PER_ADDRESS: usize = 8;
 /// The minimum time that a connection gets to authenticate, even on a full port. Without this grace period,
 /// the connections of a burst would only evict each other.
 const EVICTION_GRACE: Duration = Duration::from_secs(1);
-/// The grace period of TCP connections beyond `UNAUTHENTICATED_PER_ADDRESS`. Short, because others wait in the backlog.
+/// The grace period of TCP connections beyond `UNAUTHENTICATED_PER_ADDRESS`. Short, because others wait in
+/// the backlog.
 const SHORT_EVICTION_GRACE: Duration = Duration::from_millis(100);
 /// A user's new HTTP connection does not replace one that was used within this time, because its client
 /// would only reconnect.

@@ -114,8 +114,8 @@ pub(super) fn discover_cluster(
     }
     if let Some(ring) = stored {
         if ring.seed() != ring_seed(cluster) {
-            // Only warn here: `data_dir_identity::identity_for_startup` rejects this data directory later, before anything is
-            // written.
+            // Only warn here: `data_dir_identity::identity_for_startup` rejects this data directory later,
+            // before anything is written.
             tracing::warn!("the data directory belongs to another cluster");
         }
         let name = read_meta(config, engine, META_NAME_KEY)?;
@@ -300,7 +300,8 @@ fn from_configured_members(
         return Ok(bootstrap(initial_ring, changed));
     };
     if ring.seed() != initial_ring.seed() {
-        // The data directory belongs to another cluster, and `data_dir_identity::identity_for_startup` will reject it.
+        // The data directory belongs to another cluster, and `data_dir_identity::identity_for_startup` will
+        // reject it.
         return Ok(bootstrap(initial_ring, true));
     }
     let mut differences = Vec::new();

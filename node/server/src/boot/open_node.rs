@@ -2,8 +2,8 @@
 //!
 //! Locks and opens the data directory, determines the node's identity, and makes it durable before the
 //! node sends anything. A data directory of another cluster or with other members is rejected and left
-//! unchanged. If the store has lost data, this module logs that once, and `data_dir_identity::identity_for_startup` decides
-//! which identity the node gets.
+//! unchanged. If the store has lost data, this module logs that once, and
+//! `data_dir_identity::identity_for_startup` decides which identity the node gets.
 
 use std::{net::SocketAddr, path::Path, sync::Arc};
 

@@ -1,10 +1,10 @@
 //! Prevents an evicted node from restarting, and moves a node that has bootstrapped a second cluster back
 //! into the original cluster.
 //!
-//! The running node writes the reason to a file in its data directory, and stops. Once an [`EarlierClusterClaim`] is
-//! confirmed, the node asks a member for the ring, quarantines all its records, and deletes the rest of its
-//! state. It is then rebuilt like a node that has lost its disk. The file is deleted last, so a crash repeats
-//! these steps.
+//! The running node writes the reason to a file in its data directory, and stops. Once an
+//! [`EarlierClusterClaim`] is confirmed, the node asks a member for the ring, quarantines all its records,
+//! and deletes the rest of its state. It is then rebuilt like a node that has lost its disk. The file is
+//! deleted last, so a crash repeats these steps.
 
 use std::{
     fs::{self, File},
@@ -90,8 +90,8 @@ pub(super) fn read_or_store_bootstrap_info(
     Ok(read_toml(&file)?.unwrap_or_default())
 }
 
-/// Resolves the [`EarlierClusterClaim`] that stopped the previous process, if any: keeps this cluster, rejoins the
-/// original one, or fails. Changes no data unless a member of the original cluster responds.
+/// Resolves the [`EarlierClusterClaim`] that stopped the previous process, if any: keeps this cluster,
+/// rejoins the original one, or fails. Changes no data unless a member of the original cluster responds.
 pub(super) fn resolve_cluster_claim(
     config: &NodeConfig,
     engine: &mut DiskEngine,
@@ -147,7 +147,8 @@ pub(super) fn resolve_cluster_claim(
         .map_err(|error| ServeError::io(&file, error))
 }
 
-/// Checks that `join_response` can be adopted, lists this node, and does not come from the second cluster itself.
+/// Checks that `join_response` can be adopted, lists this node, and does not come from the second cluster
+/// itself.
 fn check_join_response(
     join_response: &JoinResponse,
     me: NodeId,

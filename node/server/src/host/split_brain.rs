@@ -41,7 +41,8 @@ pub(crate) struct BootstrapInfo {
     /// When this directory bootstrapped the cluster, in Unix milliseconds. `None` if it joined a cluster, or
     /// was created by release 0.3.0.
     pub(crate) at_ms: Option<u64>,
-    /// True if an operator has decided to keep this cluster, so that no [`EarlierClusterClaim`] stops the node.
+    /// True if an operator has decided to keep this cluster, so that no [`EarlierClusterClaim`] stops the
+    /// node.
     #[serde(rename = "is_kept")]
     pub(crate) keeps_cluster: bool,
 }

@@ -304,6 +304,8 @@ fn format_page_as_sse(text: &mut String, page: &FeedReply) -> std::fmt::Result {
         )?;
     }
     let cursor = Cursor::from_bytes(page.cursor.clone()).to_text();
-    let data = json!({ "current": page.current, "snapshot_ends": page.snapshot_ends, "silent": page.unresponsive });
+    let data = json!({
+        "current": page.current, "snapshot_ends": page.snapshot_ends, "silent": page.unresponsive
+    });
     write!(text, "event: page\nid: {cursor}\ndata: {data}\n\n")
 }

@@ -153,7 +153,7 @@ pub(super) struct SlowQuery {
     limit: Option<u32>,
 }
 
-/// `/v1/slow`: the output of `get_slow_requests`.
+/// `/v1/slow`: the output of `slow`.
 pub(super) async fn get_slow_requests(
     State(web): HttpState,
     uri: Uri,
@@ -240,7 +240,7 @@ pub(super) struct ExplainQuery {
     _key: IgnoredAny,
 }
 
-/// `/v1/explain/BUCKET/KEY`: the output of `explain_key_replicas`.
+/// `/v1/explain/BUCKET/KEY`: the output of `explain`.
 pub(super) async fn explain_key_replicas(
     State(web): HttpState,
     request: Request,

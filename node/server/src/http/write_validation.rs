@@ -1,8 +1,8 @@
 //! Validates the inputs of an HTTP write, and translates them into a request to the node.
 //!
 //! Single requests and batch operations both fill in a [`WriteSpec`], so they behave identically. To add a
-//! kind of write, add a variant to [`WriteKind`] and a row to [`WriteKind::properties`]. The node decides whether
-//! a bucket accepts the write.
+//! kind of write, add a variant to [`WriteKind`] and a row to [`WriteKind::properties`]. The node decides
+//! whether a bucket accepts the write.
 
 use bytes::Bytes;
 use quorate_client::{Context, OpId, raw};

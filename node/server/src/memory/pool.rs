@@ -200,8 +200,8 @@ impl BytePool {
                 && self.parent_of_sub_pool().is_some_and(Self::is_full))
     }
 
-    /// True if [`reserve_without_waiting`](Self::reserve_without_waiting) has overdrawn the node's pool to twice its size, or to three times
-    /// its size including other users' usage beyond their fair share.
+    /// True if [`reserve_without_waiting`](Self::reserve_without_waiting) has overdrawn the node's pool to
+    /// twice its size, or to three times its size including other users' usage beyond their fair share.
     pub(crate) fn is_far_over_limit(&self) -> bool {
         let pool = self.parent_of_sub_pool().unwrap_or(self);
         2 * pool.max <= pool.bytes_against_limit() || 3 * pool.max <= pool.shared_pool().used()

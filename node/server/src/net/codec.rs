@@ -46,7 +46,8 @@ impl ClientBatch {
     }
 
     /// Returns the size limit for the connection's next response. It is unlimited while the connection is
-    /// within its sub-pool; beyond that, the total is capped at `POOL_PARTS_PER_CLIENT_MAX` times the sub-pool.
+    /// within its sub-pool; beyond that, the total is capped at `POOL_PARTS_PER_CLIENT_MAX` times the
+    /// sub-pool.
     pub(crate) fn response_bytes_max(&self) -> usize {
         let pool = &self.send_queue.pool;
         let reserved = self.leases.as_ref().map_or(0, |[own, _]| own.bytes());

@@ -388,7 +388,8 @@ impl Link {
     }
 
     /// Keeps the link connected while it is used, and `check` accepts the peer's certificate. Never returns;
-    /// drop the future when the node stops. All links share `redials`, which has [`CONCURRENT_REDIALS_MAX`] permits.
+    /// drop the future when the node stops. All links share `redials`, which has [`CONCURRENT_REDIALS_MAX`]
+    /// permits.
     pub(crate) async fn run(
         &self,
         endpoint: Endpoint,

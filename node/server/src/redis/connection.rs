@@ -199,7 +199,9 @@ impl CommandReader {
                     Ok(message) => self.session.queue_reply(message).await.ok()?,
                     Err(rejection) => return Some(rejection),
                 },
-                last_error = wait_for_client_stall(&frontend, &caller.user, self.receiving_since) => return last_error,
+                last_error = wait_for_client_stall(&frontend, &caller.user, self.receiving_since) => {
+                    return last_error;
+                }
             }
         }
     }

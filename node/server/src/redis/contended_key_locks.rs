@@ -141,8 +141,8 @@ impl AdvisoryLocks {
         }
     }
 
-    /// Returns when the last claim on a key expires, and a notifier for changes. If the turn `before` is given,
-    /// only earlier claims count. `None` if there are no such claims.
+    /// Returns when the last claim on a key expires, and a notifier for changes. If the turn `before` is
+    /// given, only earlier claims count. `None` if there are no such claims.
     fn earlier_claims_expiry(
         &self,
         key: u64,

@@ -3,7 +3,7 @@
 //! | the node | `PING` | open connections | new connections | advertised |
 //! |---|---|---|---|---|
 //! | is drained or stops, within `drain_grace` | fails | stay | accepted | no |
-//! | is drained or stops, after that | | closed | refused | no |
+//! | is drained or stops, after that | | closed | rejected | no |
 //! | reaches too few nodes for one database | fails in that database | stay | accepted | yes |
 //! | reaches too few nodes for every database | fails | closed once | accepted | no |
 //! | has a critical health condition | fails | closed once | accepted | no |
@@ -174,7 +174,7 @@ impl Readiness {
 
     /// Returns the next connection, or `None` once the node stops.
     ///
-    /// While the node is drained, there is no listener. Only a refused connection makes a client try the
+    /// While the node is drained, there is no listener. Only "connection refused" makes a client try the
     /// next address of a name.
     pub(super) async fn accept(
         &self,
@@ -192,7 +192,7 @@ impl Readiness {
                 }
             }
             *listener = None;
-            // Bind without listening, which refuses connections but keeps the port reserved.
+            // Bind without listening, which rejects connections but keeps the port reserved.
             let socket = bind(self.address.bound);
             let resumed = drained.wait_for(|is_drained| !is_drained);
             self.stop.run_until_cancelled(resumed).await?.ok()?;

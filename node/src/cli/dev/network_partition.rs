@@ -1,6 +1,7 @@
 //! `quorate dev cut` and `heal`: write the file that makes the nodes simulate a network partition (a cut).
 //!
-//! Cuts accumulate and survive restarts until `heal`. `quorate_server::simulated_network::partition` drops the packets.
+//! Cuts accumulate and survive restarts until `heal`. `quorate_server::simulated_network::partition` drops
+//! the packets.
 
 use std::{
     net::SocketAddr,

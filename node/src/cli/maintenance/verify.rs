@@ -177,7 +177,8 @@ impl VerifyArgs {
         let json = json!({
             "ok": totals.is_clean(), "records": totals.records, "bytes": totals.bytes,
             "differences": listed, "differences_total": totals.differences,
-            "changing": totals.changing_keys, "silent": totals.unresponsive, "unlisted": totals.unlistable_nodes,
+            "changing": totals.changing_keys, "silent": totals.unresponsive,
+            "unlisted": totals.unlistable_nodes,
             "under_replicated": short.collect::<Vec<_>>(), "seconds": seconds,
         });
         out.print(json, || totals.summary_lines(seconds))?;

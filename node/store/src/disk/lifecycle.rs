@@ -9,7 +9,8 @@ use std::{
 use super::{engine_adapter::EngineAdapter, writer::SharedWriter};
 use crate::{data_directory::OpenError, engine::TrimmedJournal};
 
-/// Serves an engine's [queue](EngineAdapter::maintenance_queue) and reclaims space, until the queue says to stop.
+/// Serves an engine's [queue](EngineAdapter::maintenance_queue) and reclaims space, until the queue says to
+/// stop.
 pub(crate) type MaintenanceFn = Box<dyn FnOnce(&SharedWriter) + Send>;
 
 /// An engine that has just been opened.

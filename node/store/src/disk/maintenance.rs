@@ -161,7 +161,8 @@ impl MaintenanceQueue {
         WriteError::Error(CommitError::Failed(reason.clone()))
     }
 
-    /// Returns the error of the first call of [`mark_store_failed`](Self::mark_store_failed), if there was one.
+    /// Returns the error of the first call of [`mark_store_failed`](Self::mark_store_failed), if there was
+    /// one.
     pub(crate) fn check_not_failed(&self) -> Result<(), WriteError> {
         let failed = |reason| Err(WriteError::Error(CommitError::Failed(reason)));
         self.lock_state().failure.clone().map_or(Ok(()), failed)

@@ -317,7 +317,8 @@ impl DiskReader {
         self.adapter.compaction_headroom()
     }
 
-    /// Returns the progress of the compactions requested with [`request_compaction`](Self::request_compaction).
+    /// Returns the progress of the compactions requested with
+    /// [`request_compaction`](Self::request_compaction).
     pub fn compaction_progress(&self) -> CompactionProgress {
         self.maintenance_queue().lock_state().compaction.clone()
     }

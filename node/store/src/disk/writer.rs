@@ -1,7 +1,7 @@
 //! Commits batches: numbers them, enforces the disk reserve, and writes the commit marker.
 //!
-//! The writer keeps a copy of the node's metadata in memory and in a [file](metadata_backup). No other replica has
-//! that state, so the copy is the only way to repair it.
+//! The writer keeps a copy of the node's metadata in memory and in a [file](metadata_backup). No other
+//! replica has that state, so the copy is the only way to repair it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -147,7 +147,8 @@ impl Writer {
     }
 
     /// Commits the writes that record a loss. The saved copy of the node's metadata stays valid, because a
-    /// crash would leave the corrupt file in place. Call [`save_metadata_backup`](Self::save_metadata_backup) after the repair.
+    /// crash would leave the corrupt file in place. Call [`save_metadata_backup`](Self::save_metadata_backup)
+    /// after the repair.
     pub(crate) fn record_data_loss(&mut self, writes: &[Write]) -> Result<(), WriteError> {
         self.reader.maintenance_queue().check_not_failed()?;
         let saved = self.marker.meta_hash;

@@ -211,7 +211,9 @@ macro_rules! containers {
                 value.serialize(*self)
             })*
 
-            $(fn $named<T: Serialize + ?Sized>(&mut self, field: &'static str, value: &T) -> Result<(), UnknownName> {
+            $(fn $named<T: Serialize + ?Sized>(
+                &mut self, field: &'static str, value: &T
+            ) -> Result<(), UnknownName> {
                 self.visit(field, value)
             })?
 

@@ -47,7 +47,8 @@ impl SlowLog {
         entries.push_front(timeline.clone());
     }
 
-    /// Returns up to `limit` recent entries, chosen by [`select_across_latency_classes`]. `me` is the local node.
+    /// Returns up to `limit` recent entries, chosen by [`select_across_latency_classes`]. `me` is the local
+    /// node.
     pub(crate) fn report(
         &self,
         now: Instant,

@@ -1,4 +1,5 @@
-//! Decides which configurations raise the version floors of strong buckets (`cluster::strong_version_floors`).
+//! Decides which configurations raise the version floors of strong buckets
+//! (`cluster::strong_version_floors`).
 //!
 //! A key's version can fall only if all owners that accepted it have lost their data. No node can tell
 //! whether that has happened: one owner may be rebuilt from another whose loss is not known yet. So each

@@ -1,8 +1,9 @@
 //! The state of this node's data directory: its registration with the members, and the quarantine of
 //! its records.
 //!
-//! The sibling modules `peer_registration`, `readiness`, `gc_epochs`, `stale_data_quarantine` and `quarantine_count` act on
-//! this state. A rebuild needs decisions of the members, so `rebalance::node_rebuild` carries it out.
+//! The sibling modules `peer_registration`, `readiness`, `gc_epochs`, `stale_data_quarantine` and
+//! `quarantine_count` act on this state. A rebuild needs decisions of the members, so
+//! `rebalance::node_rebuild` carries it out.
 
 use std::{collections::BTreeSet, time::Duration};
 

@@ -81,8 +81,8 @@ impl DirectoryState {
     }
 
     /// Applies a stored configuration that declares a member's data lost; see
-    /// [`writes_for_declared_loss`](Self::writes_for_declared_loss). Raises the GC epochs, and lets that member
-    /// quarantine its records. Returns the key-space slots whose GC epoch rose.
+    /// [`writes_for_declared_loss`](Self::writes_for_declared_loss). Raises the GC epochs, and lets that
+    /// member quarantine its records. Returns the key-space slots whose GC epoch rose.
     pub(crate) fn apply_declared_loss(
         &mut self,
         cx: &mut Cx<'_>,

@@ -48,7 +48,8 @@ use crate::{
 const RESEND_INTERVAL: Duration = Duration::from_millis(150);
 /// Maximum number of entries about other nodes' data directories that one `Announce` message passes on.
 const GOSSIPED_ENTRIES_MAX: usize = 64;
-/// A large cluster allows one outstanding announcement per `MEMBERS_PER_ANNOUNCEMENT`, but at least this many.
+/// A large cluster allows one outstanding announcement per `MEMBERS_PER_ANNOUNCEMENT`, but at least this
+/// many.
 const ANNOUNCEMENT_WINDOW_MIN: usize = 4;
 const MEMBERS_PER_ANNOUNCEMENT: usize = 25;
 

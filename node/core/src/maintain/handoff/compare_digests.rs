@@ -124,8 +124,8 @@ impl DigestComparison {
             return None;
         };
         if hashes != [digest(&records)] {
-            // The owner's scan may have hit its limit in unrelated partitions, so continue after `last_key`. Skip
-            // the rest of the first partition: if the scan stopped there, sending is cheaper.
+            // The owner's scan may have hit its limit in unrelated partitions, so continue after `last_key`.
+            // Skip the rest of the first partition: if the scan stopped there, sending is cheaper.
             if let Some(last_key) = last_key {
                 let partitions = cx.cluster.ring.partitions();
                 let partition =

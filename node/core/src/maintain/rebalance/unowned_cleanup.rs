@@ -330,7 +330,8 @@ fn skip_owned_partitions(cx: &Cx<'_>, cursor: Bytes) -> Option<Bytes> {
     )
 }
 
-/// True if this node does not own the key. False for dropped buckets (see `anti_entropy::dropped_bucket_deletion`).
+/// True if this node does not own the key. False for dropped buckets (see
+/// `anti_entropy::dropped_bucket_deletion`).
 fn is_unowned(cx: &Cx<'_>, key: &RecordKey) -> bool {
     cx.cluster.catalogue.placement(key.bucket).is_some() && !cx.cluster.is_owned_here(key)
 }

@@ -1,8 +1,8 @@
 //! Implements the two ways in which a replica changes a version set: coordinating a write, and merging a
 //! state received from another node.
 //!
-//! Both start a new epoch (a new actor) when [`new_actor_rules`] require it. The epoch comes from a *lease*: a
-//! range of numbers already reserved on disk. The functions themselves store nothing. The caller may
+//! Both start a new epoch (a new actor) when [`new_actor_rules`] require it. The epoch comes from a *lease*:
+//! a range of numbers already reserved on disk. The functions themselves store nothing. The caller may
 //! send the returned version set to other replicas immediately, but must acknowledge only after it is on
 //! disk. `NewActorRule::Restart` covers a crash in between.
 
@@ -101,7 +101,8 @@ impl DotAllocator {
     }
 
     /// Returns a new end for the reserved range of epochs, once four fifths of the range are used. The
-    /// caller stores the new end durably, and then passes it to [`extend_reserved_epochs`](Self::extend_reserved_epochs).
+    /// caller stores the new end durably, and then passes it to
+    /// [`extend_reserved_epochs`](Self::extend_reserved_epochs).
     #[must_use]
     pub const fn next_reserved_epochs_end(&self) -> Option<u64> {
         if self.lease_end - self.next_epoch <= EPOCHS_LOW_WATERMARK {
@@ -338,8 +339,8 @@ pub fn merge_remote_state(
     merge_with_actor_rule(rule, local, incoming, allocator)
 }
 
-/// Merges a received state into this node's state, like [`merge_remote_state`], but the caller decides whether a
-/// new actor epoch starts (`NewActorRule::ReceivedOwnDot`).
+/// Merges a received state into this node's state, like [`merge_remote_state`], but the caller decides
+/// whether a new actor epoch starts (`NewActorRule::ReceivedOwnDot`).
 ///
 /// # Errors
 ///

@@ -41,7 +41,8 @@ impl WriteChecks {
         self.check_with_growth_limit(local, write, |_| Ok(()))
     }
 
-    /// Like [`check_disk_and_precondition`](Self::check_disk_and_precondition), for a mode that also limits how a key grows.
+    /// Like [`check_disk_and_precondition`](Self::check_disk_and_precondition), for a mode that also limits
+    /// how a key grows.
     pub(super) fn check_with_growth_limit(
         &self,
         local: Option<&VersionSet>,

@@ -29,8 +29,8 @@ const BASELINE_RISE_DIVISOR: u64 = 20;
 const DECAY_WINDOWS: u64 = 64;
 /// One request in this many may be slow without counting as a sign of overload.
 const TOLERATE_SLOW_ONE_IN: u64 = 100;
-/// Number of slow requests tolerated beyond `TOLERATE_SLOW_ONE_IN`, so that one or two outliers do not count as
-/// overload under light traffic.
+/// Number of slow requests tolerated beyond `TOLERATE_SLOW_ONE_IN`, so that one or two outliers do not count
+/// as overload under light traffic.
 const OUTLIERS_TOLERATED: u64 = 2;
 
 /// A histogram of latencies.

@@ -36,7 +36,8 @@ pub(super) enum FeedStage {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct LogCursor {
     pub(super) node: NodeId,
-    /// The [hash](data_directory_hash) of the data directory to which the position belongs, once that is known.
+    /// The [hash](data_directory_hash) of the data directory to which the position belongs, once that is
+    /// known.
     pub(super) directory: Option<u64>,
     /// The last position consumed. `None` until the log's head at the start of the snapshot is known.
     pub(super) after: Option<LogPosition>,

@@ -20,6 +20,7 @@ mod hedge;
 mod repair;
 mod replica_call;
 mod responses;
+mod session;
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -39,7 +40,7 @@ use crate::{
     model::{
         gc_epoch::GcEpoch,
         quorum::{Nodes, Quorum, SloppyFallbacks, Threshold},
-        versions::{Actor, VersionSet, VersionVector},
+        versions::{VersionSet, VersionVector},
     },
     replica::{CorruptionId, Job, JobResult, LocalRecord, OpHandle, Rejection, StoredRecord},
     runtime::{
@@ -518,71 +519,6 @@ impl ReadOp {
                 self.finish_read(cx, Err(error))
             }
         }
-    }
-
-    /// Returns the versions of the key that the client's session has already seen.
-    const fn session_vector(&self) -> Option<&VersionVector> {
-        match &self.reader {
-            ReadRequester::Client { seen, .. } => Some(seen),
-            ReadRequester::ParentOp(_) | ReadRequester::Recovery => None,
-        }
-    }
-
-    /// Checks that the responses include every version that the session has seen. If not, reads all other
-    /// replicas in all sites, and fails with `stale` if they lack the versions too. Returns `None` if the
-    /// read can proceed.
-    ///
-    /// Once all replicas have responded, missing versions are acceptable in two cases: no replica has the
-    /// key, because its tombstone was purged; or compaction has removed their version vector entries.
-    fn ensure_session_covered(&mut self, cx: &mut Cx<'_>) -> Option<Flow> {
-        let seen = self
-            .session_vector()
-            .filter(|seen| !seen.is_empty())?
-            .clone();
-        let mut found = VersionVector::new();
-        let mut is_compacted = false;
-        for versions in self.fetched_version_sets() {
-            found.join(versions.version_vector());
-            is_compacted |= versions.rules().vector_may_omit_nodes();
-        }
-        if found.dominates(&seen) {
-            return None;
-        }
-        while self.fetch_from_another(cx) {}
-        let owners = cx.cluster.owners(&self.record_key);
-        for node in cx.reachable_by_latency(&owners) {
-            if !self.calls.was_called(node) {
-                self.fetch_from(cx, node, !self.has_full_record());
-            }
-        }
-        if !self.calls.is_complete() {
-            return Some(self.wait_for_next_timeout());
-        }
-        let is_covered = |(actor, n): (Actor, u64)| {
-            let is_gone = is_compacted && found.get(actor) == 0 || actor.is_placeholder();
-            n <= found.get(actor)
-                || actor.epoch < found.newest_entry_of_node(actor.uuid).0
-                || is_gone
-        };
-        let all = Quorum::requiring_all(owners).is_met(|node| self.counts_as_replica(node));
-        if all && (found.is_empty() || seen.iter().all(is_covered)) {
-            return None;
-        }
-        Some(self.fail_older_than_session(cx))
-    }
-
-    fn fail_older_than_session(&self, cx: &mut Cx<'_>) -> Flow {
-        let owners = Quorum::requiring_all(cx.cluster.owners(&self.record_key));
-        let unresponsive = owners.missing_voters(|node| self.has_responded(node));
-        let message = format!(
-            "{} of {} replicas of key {} responded, but none has every version that this session \
-             has seen (no response from: {}). Try again when those nodes are back",
-            self.quorum_response_count(),
-            owners.owners().len(),
-            &self.record_key,
-            cx.cluster.node_names(unresponsive).join(", "),
-        );
-        self.finish_read(cx, Err(ErrorBody::new(ErrorCode::Stale, message)))
     }
 
     fn has_responded(&self, node: NodeId) -> bool {

@@ -351,8 +351,8 @@ impl ForwardOp {
         let share = self.deadline.since(cx.now.mono) / ATTEMPT_TIMEOUT_DIVISOR;
         if self.coordinators.is_strong {
             // A Paxos proposer may have to wait for competing proposers, so give it more time. The
-            // minimum exceeds `ASSUME_RETRY_AFTER_MS`: if the first request arrives after the second was sent, it is
-            // then old enough to be treated as a retry.
+            // minimum exceeds `ASSUME_RETRY_AFTER_MS`: if the first request arrives after the second was
+            // sent, it is then old enough to be treated as a retry.
             let least = Duration::from_millis(ASSUME_RETRY_AFTER_MS) * 2;
             // Allow for cross-site latency: a premature second proposer would compete and slow both down.
             let owners = self.coordinators.owners.iter().copied();

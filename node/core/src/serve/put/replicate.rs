@@ -1,9 +1,9 @@
 //! The last phase of a write: sends a record to its replicas until W nodes have acknowledged it.
 //!
 //! Replication knows only the encoded record and its [`Quorum`], so it is the same for every bucket mode.
-//! `acks` counts the acknowledgements, `fallback` replaces unavailable replicas, and `site_routing` deals with
-//! sites and zones. Replicas receive the record in `serve::peer_requests::merge_from_peer`, and fallbacks in
-//! `maintain::hints::receive::store_hint`. Their responses arrive in `on_reply`.
+//! `acks` counts the acknowledgements, `fallback` replaces unavailable replicas, and `site_routing` deals
+//! with sites and zones. Replicas receive the record in `serve::peer_requests::merge_from_peer`, and
+//! fallbacks in `maintain::hints::receive::store_hint`. Their responses arrive in `on_reply`.
 //!
 //! Unlike most requests to several nodes, replication does not use `Gather`: each destination has its
 //! own timers, a retransmission may contain a newer record, and acknowledgements remain valid across

@@ -197,8 +197,10 @@ impl PageRead {
                 *time_share = cx.governor.grant_share_to_peer();
                 hashes.extend(self.page.rows.drain(..).filter_map(|row| row.digest));
                 let digest = page_digest(hashes.iter().copied());
-                if matches!(self.request.kind, RangeReadPurpose::Digest { expected, .. } if expected == digest)
-                {
+                if matches!(
+                    self.request.kind,
+                    RangeReadPurpose::Digest { expected, .. } if expected == digest
+                ) {
                     *hashes = vec![digest];
                 }
             }

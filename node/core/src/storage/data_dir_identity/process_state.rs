@@ -11,8 +11,9 @@
 /// | `ServingSite` | yes | yes | yes | on strong keys that live only in its site |
 /// | `Serving` | yes | yes | yes | on strong keys and tombstone GC |
 ///
-/// See `Cx::submit_job_for`, `Cx::counts_toward_quorums`, `Replica::counts_for_reads`, `Cx::may_vote_in_paxos` and `gc::voter`.
-/// Draining and store failure are tracked separately, because they can occur in any of these states.
+/// See `Cx::submit_job_for`, `Cx::counts_toward_quorums`, `Replica::counts_for_reads`,
+/// `Cx::may_vote_in_paxos` and `gc::voter`. Draining and store failure are tracked separately, because they
+/// can occur in any of these states.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Lifecycle {
     /// Too few members have confirmed so far that the data directory was not copied or rolled back.

@@ -65,9 +65,9 @@ fn limits_library_script_enforces_moving_window() {
         "local now, most, span, wanted = tonumber(ARGV[1]), tonumber(ARGV[2]), ARGV[3], ARGV[4]
         local oldest = redis.call('lindex', KEYS[1], most - wanted)
         if oldest and tonumber(oldest) >= now - span then return false end
-        local stamps = {}
-        for at = 1, wanted do stamps[at] = now end
-        redis.call('lpush', KEYS[1], unpack(stamps))
+        local times = {}
+        for at = 1, wanted do times[at] = now end
+        redis.call('lpush', KEYS[1], unpack(times))
         redis.call('ltrim', KEYS[1], 0, most - 1)
         redis.call('expire', KEYS[1], span)
         return true";

@@ -54,7 +54,8 @@ struct LoadWatchers {
     reports: VecDeque<ClientTrafficReport>,
 }
 
-/// True if `since` is within `SUBSCRIPTION_SECONDS` of `now`, in either direction because the clock may go back.
+/// True if `since` is within `SUBSCRIPTION_SECONDS` of `now`, in either direction because the clock may go
+/// back.
 const fn is_recent(since: u64, now: u64) -> bool {
     since.abs_diff(now) <= SUBSCRIPTION_SECONDS
 }

@@ -302,8 +302,8 @@ impl BackupFolder {
         Ok(if beside { last.to_owned() } else { there })
     }
 
-    /// Opens a base backup by its [`base_backup_reference`](Self::base_backup_reference). The name comes from an untrusted
-    /// manifest, so it must refer to a backup in the same parent directory.
+    /// Opens a base backup by its [`base_backup_reference`](Self::base_backup_reference). The name comes from
+    /// an untrusted manifest, so it must refer to a backup in the same parent directory.
     pub(super) fn open_base_backup(&self, name: &str) -> Result<Self, Failure> {
         let here = self.canonical_path()?;
         let (parent, _) = here.rsplit_once('/').unwrap_or_default();

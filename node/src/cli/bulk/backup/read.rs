@@ -372,7 +372,8 @@ fn read_index_file(folder: &BackupFolder, pair: &RecordAndIndexFiles) -> Result<
     })
 }
 
-/// Like [`read_index_file`], but also checks the key count against the manifest, and that block offsets increase.
+/// Like [`read_index_file`], but also checks the key count against the manifest, and that block offsets
+/// increase.
 fn read_validated_index(folder: &BackupFolder, pair: &RecordAndIndexFiles) -> Option<Bytes> {
     let index = read_index_file(folder, pair).ok()?;
     let mut left = pair.records;

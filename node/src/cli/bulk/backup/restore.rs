@@ -168,7 +168,9 @@ impl RestoreArgs {
             let restored = tokio::select! {
                 biased;
                 counts = restoring => counts,
-                failure = Self::wait_for_full_disk_stall(client, &tally, keys), if retry_for.is_none() => Err(failure),
+                failure = Self::wait_for_full_disk_stall(client, &tally, keys), if retry_for.is_none() => {
+                    Err(failure)
+                }
             };
             match restored {
                 Ok(counts) => rows.push((dest.name, counts)),

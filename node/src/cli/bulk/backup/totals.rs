@@ -81,7 +81,8 @@ impl BackupTotals {
         let corrupt = corrupt.map(|(bucket, key)| view::json(BucketKeyView::new(bucket, key)));
         json!({
             "keys": self.keys, "siblings": self.siblings, "bytes": self.bytes,
-            "damaged": corrupt.collect::<Vec<_>>(), "damaged_unnamed": self.corrupt_unnamed + self.corrupt_unlisted,
+            "damaged": corrupt.collect::<Vec<_>>(),
+            "damaged_unnamed": self.corrupt_unnamed + self.corrupt_unlisted,
             "damaged_files": self.corrupt_files,
             "seconds": (began.elapsed().as_secs_f64() * 1e3).round() / 1e3,
         })

@@ -4,8 +4,8 @@
 //! [`VersionSet`] holds the current versions of a key, and a version vector that covers every dot that the
 //! replica has seen. If a replica has seen a version but no longer holds it, a later write has superseded
 //! that version. If it has not seen the version, a merge keeps that version beside its own, as a *sibling*.
-//! `dot_allocation::apply_client_write` creates versions, and `merge_siblings` merges them. An *operation* is one
-//! write of a client, including its retries.
+//! `dot_allocation::apply_client_write` creates versions, and `merge_siblings` merges them. An *operation* is
+//! one write of a client, including its retries.
 //!
 //! A write replaces only the versions in its context, so that no value is lost. Clients that write without
 //! contexts would therefore accumulate tombstones and expired values indefinitely. These *dead* versions

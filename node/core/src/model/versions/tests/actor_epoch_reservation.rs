@@ -44,7 +44,9 @@ proptest! {
                         last = epoch;
                     }
                 }
-                LeaseStep::RequestExtension => requested = requested.or_else(|| dot_allocator.next_reserved_epochs_end()),
+                LeaseStep::RequestExtension => {
+                    requested = requested.or_else(|| dot_allocator.next_reserved_epochs_end());
+                }
                 LeaseStep::ExtensionStored => {
                     if let Some(end) = requested.take() {
                         durable = end;

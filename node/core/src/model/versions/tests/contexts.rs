@@ -79,7 +79,8 @@ proptest! {
         prop_assume!(key != other);
         let token = secret().encode_with_mac(CLUSTER, &key_in(BUCKET, &key), &context);
         let elsewhere = u128::from(offset);
-        let open = |cluster, bucket, key: &[u8]| secret().verify_and_decode(cluster, &key_in(bucket, key), &token);
+        let open =
+            |cluster, bucket, key: &[u8]| secret().verify_and_decode(cluster, &key_in(bucket, key), &token);
         prop_assert_eq!(open(CLUSTER, BUCKET, &other), Err(BadContext::OtherKey));
         prop_assert_eq!(open(CLUSTER, BUCKET + offset, &key), Err(BadContext::NotAuthentic));
         prop_assert_eq!(open(CLUSTER + elsewhere, BUCKET, &key), Err(BadContext::NotAuthentic));

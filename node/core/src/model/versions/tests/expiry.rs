@@ -88,7 +88,8 @@ proptest! {
         ends in prop::collection::vec(0..20_u64, 1..6),
         times in prop::array::uniform3(0..25_u64),
     ) {
-        let mut allocators = [fixtures::dot_allocator(1), fixtures::dot_allocator(2), fixtures::dot_allocator(3)];
+        let mut allocators =
+            [fixtures::dot_allocator(1), fixtures::dot_allocator(2), fixtures::dot_allocator(3)];
         let mut states = vec![VersionSet::new(); 3];
         for (id, end) in (1..).zip(ends) {
             let at = usize::try_from(end % 3).expect("a few");

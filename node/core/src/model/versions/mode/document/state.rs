@@ -19,7 +19,8 @@ use crate::model::versions::{
 pub(crate) struct RequestTag(pub(crate) u64);
 
 impl RequestTag {
-    /// The tag shared by all [renewal entries](FieldEntry::for_ttl_renewal), which merges tell apart by dot only.
+    /// The tag shared by all [renewal entries](FieldEntry::for_ttl_renewal), which merges tell apart by dot
+    /// only.
     const TTL_RENEWAL: Self = Self(0);
 
     pub(super) fn from_op_and_request(op: OpHash, request_hash: u32) -> Self {

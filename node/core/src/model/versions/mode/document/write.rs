@@ -234,7 +234,10 @@ fn entry_date_ms(write: &VersionWrite) -> u64 {
 }
 
 fn op_id_has_timestamp(write: &VersionWrite) -> bool {
-    matches!(OpIdParts::from_op_id(write.op.id), OpIdParts::Sequenced { date_ms, .. } if date_ms == write.written_at_ms)
+    matches!(
+        OpIdParts::from_op_id(write.op.id),
+        OpIdParts::Sequenced { date_ms, .. } if date_ms == write.written_at_ms
+    )
 }
 
 fn replace_scope<'a>(write: &VersionWrite, context: &'a Context, edit: Edit) -> ReplaceScope<'a> {

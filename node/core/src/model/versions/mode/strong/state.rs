@@ -107,7 +107,8 @@ impl StrongState {
         if excess == 0 {
             return;
         }
-        // The writer table skips operations, so it cannot support a `NotARetryProof` and needs no ballot hashes.
+        // The writer table skips operations, so it cannot support a `NotARetryProof` and needs no ballot
+        // hashes.
         let leaving = self.ops.drain(..excess).map(|recorded| RecordedOp {
             ballot_hash: 0,
             ..recorded

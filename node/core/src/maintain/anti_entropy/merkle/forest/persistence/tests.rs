@@ -122,7 +122,8 @@ proptest! {
             is_stalled = match step {
                 TestStep::ToggleDiskStall => !is_stalled,
                 TestStep::Restart => false,
-                TestStep::Put(_) | TestStep::Delete(_) | TestStep::ToggleDiskFull | TestStep::AdvanceTime(_) | TestStep::DeepenAt(_) => is_stalled,
+                TestStep::Put(_) | TestStep::Delete(_) | TestStep::ToggleDiskFull
+                | TestStep::AdvanceTime(_) | TestStep::DeepenAt(_) => is_stalled,
             };
             check_stored_hashes(&fixture);
         }
