@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""Measures how fast three nodes load, back up, restore, rebuild and move data, beside Valkey.
+"""Measures how fast three nodes import, back up, restore, rebuild and move data, compared with Valkey.
 
-With --gigabytes, it takes large nodes through load, overwrites, expiry, a rebuild and a join instead,
+With --gigabytes, it takes large nodes through an import, overwrites, expiry, a rebuild and a join instead,
 and checks every value. README.md explains the figures.
 
 Takes `quorate` from $QUORATE or PATH, `quorate-bench` from beside it, and Valkey's programs from PATH.
@@ -30,12 +30,12 @@ VALKEY_PORTS = (7500, 7501, 7502)
 VALUE_BYTES = 10_000
 
 
-def until(is_done):
+def wait_until(is_done):
     while not is_done():
         time.sleep(0.2)
 
 
-def seconds(label, work, *arguments):
+def timed(label, work, *arguments):
     began = time.monotonic()
     work(*arguments)
     took = time.monotonic() - began
@@ -54,15 +54,15 @@ def token():
 def metric(node, name):
     url = f"http://127.0.0.1:{8399 + node}/metrics"
     request = urllib.request.Request(url, headers={"Authorization": f"Bearer {token()}"})
-    with urllib.request.urlopen(request) as answer:
-        return float(re.search(rf"^{name} (.*)", answer.read().decode(), re.MULTILINE)[1])
+    with urllib.request.urlopen(request) as response:
+        return float(re.search(rf"^{name} (.*)", response.read().decode(), re.MULTILINE)[1])
 
 
 def peak_mib(pid):
     return int(re.search(r"VmHWM:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())[1]) >> 10
 
 
-def load(options):
+def run_load(options):
     line = f"run --profile quorate-dev/client.toml --key-dist uniform --json - {options}"
     return json.loads(run(BENCH, line))
 
@@ -78,12 +78,12 @@ def lose_disk():
     run(QUORATE, "dev node kill n3")
     shutil.rmtree(node_file(3, "data"))
     run(QUORATE, "dev node start n3")
-    time.sleep(1)  # Only its peers can tell the node that it has lost data.
+    time.sleep(1)  # Give the node time to learn from its peers that it has lost data.
 
 
 def rebuild():
     lose_disk()
-    until(lambda: not metric(3, "quorate_rebuilding"))
+    wait_until(lambda: not metric(3, "quorate_rebuilding"))
 
 
 def join():
@@ -112,23 +112,23 @@ def mset_keys_per_second(options):
 
 def measure_quorate(flags):
     with cluster(flags):
-        puts = load("--workload put --duration 5s")["ops_per_second"]
+        puts = run_load("--workload put --duration 5s")["ops_per_second"]
         half_load = f"--workload put --duration 5s --rate {puts / 2:.0f}"
-        calm = load(half_load)["latency_us"]["put"]["p99"]
-        took = {"load": seconds("load", run, QUORATE, "import default input.jsonl --key id")}
+        baseline_p99 = run_load(half_load)["latency_us"]["put"]["p99"]
+        took = {"load": timed("load", run, QUORATE, "import default input.jsonl --key id")}
         converge()
-        took["back up"] = seconds("back up", run, QUORATE, "backup saved --bucket default")
-        took["rebuild a node"] = seconds("rebuild", rebuild)
+        took["back up"] = timed("back up", run, QUORATE, "backup saved --bucket default")
+        took["rebuild a node"] = timed("rebuild", rebuild)
         lose_disk()
-        busy = load(half_load)["latency_us"]["put"]["p99"]
-        until(lambda: not metric(3, "quorate_rebuilding"))
+        rebuild_p99 = run_load(half_load)["latency_us"]["put"]["p99"]
+        wait_until(lambda: not metric(3, "quorate_rebuilding"))
         run(QUORATE, "dev add")
-        took["add a node"] = seconds("join", join)
+        took["add a node"] = timed("join", join)
     with cluster(flags):
         run(QUORATE, "bucket create redis --mode strong")
         mset = mset_keys_per_second(f"-p 6400 -a {token()}")
-        took["restore"] = seconds("restore", run, QUORATE, "restore saved")
-    return took, puts, mset, busy / calm
+        took["restore"] = timed("restore", run, QUORATE, "restore saved")
+    return took, puts, mset, rebuild_p99 / baseline_p99
 
 
 def valkey(line):
@@ -152,7 +152,7 @@ def measure_valkey():
             running.callback(server.wait)
             running.callback(server.kill)
             ping = f"valkey-cli -p {port} ping".split()
-            until(lambda: subprocess.run(ping, capture_output=True).returncode == 0)
+            wait_until(lambda: subprocess.run(ping, capture_output=True).returncode == 0)
             return server
 
         def pipe():
@@ -170,28 +170,29 @@ def measure_valkey():
         *_, last = map(start, VALKEY_PORTS)
         wait_for_replicas()
         return {
-            "load": seconds("Valkey, load", pipe),
-            "back up": seconds("Valkey, back up", valkey, "--rdb saved.rdb"),
-            "rebuild a node": seconds("Valkey, rebuild", replace_replica),
+            "load": timed("Valkey, load", pipe),
+            "back up": timed("Valkey, back up", valkey, "--rdb saved.rdb"),
+            "rebuild a node": timed("Valkey, rebuild", replace_replica),
         }
 
 
 def compare(count, flags):
     write_documents(count)
-    theirs = measure_valkey()
-    ours, puts, mset, slowdown = measure_quorate(flags)
+    valkey_times = measure_valkey()
+    quorate_times, puts, mset, slowdown = measure_quorate(flags)
     print("| | Quorate | keys/s | ÷ single puts | Valkey |\n|---|--:|--:|--:|--:|")
-    for job, took in ours.items():
+    for job, took in quorate_times.items():
         rate = count / took * (0.75 if job == "add a node" else 1)  # the share of a fourth node
-        peer = f"{theirs[job]:.1f} s" if job in theirs else ""
+        peer = f"{valkey_times[job]:.1f} s" if job in valkey_times else ""
         print(f"| {job} | {took:.1f} s | {rate:,.0f} | {rate / puts:.1f} | {peer} |")
     print(f"| `MSET` of ten strong keys | | {mset:,.0f} | {mset / puts:.1f} | |")
     print(f"\n{count:,} documents, {os.path.getsize('input.jsonl') >> 20} MiB. Single puts: {puts:,.0f}/s.")
     print(f"At half that rate, their p99 is {slowdown:.1f} times as high during a rebuild.")
 
 
-class Trial:
-    """A large bucket whose values do not compress, and can be computed again for the check."""
+class LargeClusterBenchmark:
+    """A benchmark on a large bucket. Its values are incompressible, and can be recomputed for verification.
+    """
 
     def __init__(self, gigabytes):
         self.count = int(gigabytes * 1e9) // VALUE_BYTES
@@ -202,7 +203,7 @@ class Trial:
         start = (number * 1_000_003 + version * 500_009) % (len(self.noise) - VALUE_BYTES)
         return self.noise[start : start + VALUE_BYTES]
 
-    def enlarge(self, node):
+    def raise_memory(self, node):
         set_memory(node, "1GiB")
         self.nodes.append(node)
 
@@ -216,7 +217,7 @@ class Trial:
             sys.exit("the import has failed")
 
     def expire(self):
-        """Adds half as much with a ttl, and waits for most of its space. A node tolerates some garbage."""
+        """Adds 50 % more data with a TTL, and waits until most of its space is reclaimed after expiry."""
         goal = metric(1, "quorate_storage_bytes") + self.count * VALUE_BYTES / 4
 
         def is_done(node):
@@ -243,16 +244,16 @@ class Trial:
             sys.exit(f"{len(missing):,} keys are missing or wrong, such as {min(missing)}")
 
     def phase(self, label, work, *arguments):
-        """Runs `work` beside a light load that is verified, and prints a row of the table."""
+        """Runs `work` under a light, verified load, and prints a row of the table."""
         runs = []
         with ThreadPoolExecutor() as threads:
-            job = threads.submit(seconds, label, work, *arguments)
+            job = threads.submit(timed, label, work, *arguments)
             while not runs or not job.done():
-                runs.append(load("--workload a --records 1000 --rate 100 --duration 10s --verify"))
+                runs.append(run_load("--workload a --records 1000 --rate 100 --duration 10s --verify"))
         memory = max(peak_mib(node_file(node, "node.pid").read_text().strip()) for node in self.nodes)
         disks = ", ".join(f"{metric(node, 'quorate_storage_bytes') / 1e9:.1f}" for node in self.nodes)
         failed = sum(sum(one["errors"].values()) for one in runs)
-        # In a run without a latency, every put has failed.
+        # A run reports no latency if all its puts failed.
         p99 = max(one["latency_us"].get("put", {}).get("p99", math.inf) for one in runs) / 1000
         print(f"| {label} | {job.result():.0f} s | {memory} MiB | {disks} | {p99:.0f} ms | {failed} |")
 
@@ -261,13 +262,13 @@ class Trial:
         print("|---|--:|--:|--:|--:|--:|")
         with cluster(flags):
             for node in (1, 2, 3):
-                self.enlarge(node)
+                self.raise_memory(node)
             self.phase("load", self.write, "default", 1, 0)
             self.phase("overwrite a tenth", self.write, "default", 10, 1)
             self.phase("add a half that expires, until its space is back", self.expire)
             self.phase("rebuild a node", rebuild)
             run(QUORATE, "dev add")
-            self.enlarge(4)
+            self.raise_memory(4)
             self.phase("add a node", join)
             self.phase("export, and check every value", self.check)
 
@@ -285,7 +286,7 @@ def main():
     with tempfile.TemporaryDirectory(prefix="quorate-bulk-") as directory:
         os.chdir(directory)
         if options.gigabytes:
-            Trial(options.gigabytes).run(flags)
+            LargeClusterBenchmark(options.gigabytes).run(flags)
         else:
             compare(options.keys, flags)
 

@@ -20,7 +20,7 @@ import time
 from collections import Counter, defaultdict
 from pathlib import Path
 
-from bulk import load, metric, node_file, peak_mib, seconds, set_memory, token, write_documents
+from bulk import metric, node_file, peak_mib, run_load, set_memory, timed, token, write_documents
 from local import QUORATE, cluster, run
 
 FILL = os.path.join(os.path.dirname(QUORATE), "examples/fill")
@@ -43,19 +43,19 @@ def compare(options):
         contenders[run(options.baseline, "--version").strip()] = ("", options.baseline)
     rows = defaultdict(lambda: defaultdict(list))
     with tempfile.TemporaryDirectory(prefix="quorate-engines-") as directory, contextlib.chdir(directory):
-        # The contenders take turns, so that a change of the machine's speed affects them alike.
+        # Alternate between the engines, so that changes in machine speed affect them equally.
         for name, (flags, program) in [*contenders.items()] * options.rounds:
             with cluster(flags, program):
                 for workload, label in WORKLOADS.items():
-                    figures = load(f"--workload {workload} --records {options.records} --duration {options.seconds}s")
+                    figures = run_load(f"--workload {workload} --records {options.records} --duration {options.seconds}s")
                     rows[label][name].append(figures["ops_per_second"])
         write_documents(options.documents)
         for name, (flags, program) in contenders.items():
             with cluster(f"--nodes 1 {flags}", program):
-                took = seconds(f"{name}, import", run, program, "import default input.jsonl --key id")
+                took = timed(f"{name}, import", run, program, "import default input.jsonl --key id")
                 rows["import into one node, keys/s"][name].append(options.documents / took)
                 run(program, "compact")
-                # After a restart, no replaced file is left.
+                # Restart, so that files made obsolete by compaction are deleted.
                 for action in ("stop", "start", "stop"):
                     run(program, f"dev node {action} n1")
                 rows[f"MB for {options.documents:,} JSON documents, compacted"][name].append(table_megabytes())
@@ -108,11 +108,11 @@ class LargeNode:
         for key in range(len(VALUES)):
             client.put(bucket, key)
         run(QUORATE, "dev node stop n1")
-        seconds(f"write {count:,} records", run, FILL, f"{node_file(1, 'data')} {bucket} {count}")
-        seconds("start", run, QUORATE, "dev node start n1")
+        timed(f"write {count:,} records", run, FILL, f"{node_file(1, 'data')} {bucket} {count}")
+        timed("start", run, QUORATE, "dev node start n1")
 
     def prepare(self):
-        """Loads what an earlier run has not left behind, and returns the name of the bucket to drop."""
+        """Writes the data unless an earlier run left it, and returns the name of the bucket to drop."""
         loaded = Path("loaded-keys")
         if not loaded.exists() and Path("quorate-dev").exists():
             sys.exit(f"{Path('quorate-dev').resolve()} is not a completely loaded trial: delete it, or use another directory")
@@ -128,7 +128,7 @@ class LargeNode:
         return bucket
 
     def send_requests(self):
-        """Reads, updates and inserts keys on a fixed schedule, so a stall counts against all that it delays."""
+        """Reads, updates and inserts keys on a fixed schedule, which avoids coordinated omission."""
         client, pause = Client(), CLIENTS / self.options.rate
         due = time.monotonic() + random.uniform(0, pause)
         while not self.stopped.wait(max(0, due - time.monotonic())):
@@ -156,7 +156,7 @@ class LargeNode:
         return f"{memory} MiB | {metric(1, 'quorate_storage_bytes') / 1e9:.2f} | {stalled:.1f} s"
 
     def phase(self, label, work, *arguments, then_kill=False):
-        """Runs `work` beside the requests, and prints a row of the table."""
+        """Runs `work` while clients send requests, and prints a row of the table."""
         first, errors = int(time.monotonic() - self.began), len(self.errors)
         self.phases.append((first, label))
         self.stopped.clear()
@@ -165,7 +165,7 @@ class LargeNode:
         for thread in threads:
             thread.start()
         try:
-            took = seconds(label, work, *arguments)
+            took = timed(label, work, *arguments)
             node = self.sample()
             if then_kill:
                 self.is_killed = True
@@ -191,7 +191,7 @@ class LargeNode:
             self.errors.append("the import has failed")
 
     def drop(self, bucket):
-        """Drops the bucket, and waits until three quarters of its space are back."""
+        """Drops the bucket, and waits until three quarters of its space are reclaimed."""
         goal = metric(1, "quorate_storage_bytes") - self.dropped_keys * VALUE_BYTES * 0.75
         run(QUORATE, f"bucket drop {bucket} --yes")
         deadline = time.monotonic() + self.options.drop_seconds
@@ -206,7 +206,7 @@ class LargeNode:
         print("|---|" + "--:|" * 9)
         self.phase("mixed load", time.sleep, self.options.seconds)
         self.phase("with an import", self.write_heavily, then_kill=True)
-        ready = seconds("start after kill -9", run, QUORATE, "dev node start n1")
+        ready = timed("start after kill -9", run, QUORATE, "dev node start n1")
         client, checked = Client(), len(self.inserted)
         for key in self.inserted:
             client.check(key)

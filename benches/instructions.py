@@ -21,18 +21,18 @@ VALUE = "v" * 100
 
 
 class Cluster:
-    def __init__(self, binary, top, port):
-        self.binary, self.top, self.nodes = binary, top, []
+    def __init__(self, binary, directory, port):
+        self.binary, self.directory, self.nodes = binary, directory, []
         self.quic_port, self.http_port, self.redis_port = port, port + 3, port + 6
 
     def run(self, line, text=None, attempts=1):
-        env = dict(os.environ, QUORATE_PROFILE=str(self.top / "client.toml"))
+        env = dict(os.environ, QUORATE_PROFILE=str(self.directory / "client.toml"))
         for _ in range(attempts):
             done = subprocess.run([self.binary, *line.split()], input=text, env=env, capture_output=True, text=True)
             if done.returncode == 0:
                 return done.stdout
             if any(node.poll() is not None for node in self.nodes):
-                sys.exit(f"a node has stopped:\n{(self.top / 'log').read_text()}")
+                sys.exit(f"a node has stopped:\n{(self.directory / 'log').read_text()}")
             time.sleep(1)
         sys.exit(f"{self.binary} {line} has failed:\n{done.stdout}{done.stderr}")
 
@@ -40,17 +40,17 @@ class Cluster:
         """Lets `quorate dev` create the cluster, and then restarts the nodes under Valgrind."""
         ports = f"--base-port {self.quic_port} --base-http {self.http_port} --base-redis {self.redis_port}"
         try:
-            self.run(f"dev --detach --dir {self.top} {ports}")
-            self.token = (self.top / "http.token").read_text().strip()
+            self.run(f"dev --detach --dir {self.directory} {ports}")
+            self.token = (self.directory / "http.token").read_text().strip()
             self.redis("put", ["creates-the-bucket"])
         finally:
-            self.run(f"dev stop --dir {self.top}")
-        for config in self.top.glob("node*/node.toml"):
+            self.run(f"dev stop --dir {self.directory}")
+        for config in self.directory.glob("node*/node.toml"):
             # Valgrind's own memory counts towards the node's budget.
             config.write_text(re.sub(r"(?m)^memory = .*", 'memory = "4GiB"\nthreads = 1', config.read_text()))
             valgrind = ["valgrind", "--tool=callgrind", f"--callgrind-out-file={config.parent}/counts"]
             serve = [self.binary, "serve", "--config", config]
-            with open(self.top / "log", "a") as log:
+            with open(self.directory / "log", "a") as log:
                 self.nodes.append(subprocess.Popen(valgrind + serve, stdout=log, stderr=log))
         self.run("cluster wait-converged --timeout 5s", attempts=120)
 
@@ -60,18 +60,18 @@ class Cluster:
             node.wait()
 
     def count(self, work, *arguments):
-        """Returns the instructions of all nodes during `work`, and the seconds for which each was counting."""
-        began = self.tell_valgrind("zero")
+        """Returns the instructions of all nodes during `work`, and the mean seconds measured per node."""
+        began = self.send_to_valgrind("zero")
         work(*arguments)
-        seconds = self.tell_valgrind("dump") - began
+        seconds = self.send_to_valgrind("dump") - began
         total = 0
-        for dump in self.top.glob("node*/counts.*"):
+        for dump in self.directory.glob("node*/counts.*"):
             total += int(re.search(rb"(?m)^totals: (\d+)", dump.read_bytes())[1])
             dump.unlink()
         return total, seconds
 
-    def tell_valgrind(self, command):
-        """Returns the mean time at which the nodes were told."""
+    def send_to_valgrind(self, command):
+        """Sends a command to each node's Valgrind, and returns the mean time of sending."""
         times = []
         for node in self.nodes:
             times.append(time.monotonic())
@@ -95,18 +95,18 @@ class Cluster:
     def redis(self, op, keys):
         with socket.create_connection(("127.0.0.1", self.redis_port)) as connection, connection.makefile() as replies:
 
-            def ask(command, *expected):
+            def request_reply(command, *expected):
                 connection.sendall(f"{command}\r\n".encode())
                 for line in expected:
                     reply = replies.readline().strip()
                     assert reply == line, reply
 
-            ask(f"AUTH {self.token}", "+OK")
+            request_reply(f"AUTH {self.token}", "+OK")
             for key in keys:
                 if op == "put":
-                    ask(f"SET {key} {VALUE}", "+OK")
+                    request_reply(f"SET {key} {VALUE}", "+OK")
                 else:
-                    ask(f"GET {key}", f"${len(VALUE)}", VALUE)
+                    request_reply(f"GET {key}", f"${len(VALUE)}", VALUE)
 
 
 def measure(cluster, requests):
@@ -135,8 +135,8 @@ def main():
     options = parser.parse_args()
     first = None
     for binary in options.binaries:
-        with tempfile.TemporaryDirectory() as top:
-            with contextlib.closing(Cluster(binary, Path(top) / "dev", options.port)) as cluster:
+        with tempfile.TemporaryDirectory() as directory:
+            with contextlib.closing(Cluster(binary, Path(directory) / "dev", options.port)) as cluster:
                 rows = measure(cluster, options.requests)
         first = first or rows
         print(binary)

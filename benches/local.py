@@ -19,8 +19,8 @@ def run(program, line, text=None):
     return done.stdout
 
 
-def operate(line, tolerated=()):
-    """Runs a command of `quorate` that may be repeated, until a busy cluster answers. `tolerated` are further exit codes of success."""
+def run_retrying(line, tolerated=()):
+    """Runs an idempotent command, retrying while the cluster is busy. `tolerated` exit codes are success."""
     for _ in range(60):
         done = subprocess.run([QUORATE, *line.split()], capture_output=True, text=True)
         if done.returncode in (0, *tolerated):
@@ -43,4 +43,4 @@ def cluster(options, program=QUORATE):
 
 
 def converge():
-    operate("cluster wait-converged --timeout 1m")
+    run_retrying("cluster wait-converged --timeout 1m")

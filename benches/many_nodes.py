@@ -13,11 +13,11 @@ import tempfile
 import time
 import urllib.request
 
-from local import BENCH, CONFLICT, QUORATE, cluster, converge, operate, run
+from local import BENCH, CONFLICT, QUORATE, cluster, converge, run_retrying, run
 
 
-def ask(line):
-    return json.loads(operate(f"{line} --output json"))
+def query_json(line):
+    return json.loads(run_retrying(f"{line} --output json"))
 
 
 def cpu_seconds(node):
@@ -27,8 +27,8 @@ def cpu_seconds(node):
 
 
 def connections(node):
-    with urllib.request.urlopen(f"http://127.0.0.1:{8399 + node}/metrics", timeout=30) as answer:
-        return answer.read().decode().count("\nquorate_quic_rtt_seconds{")
+    with urllib.request.urlopen(f"http://127.0.0.1:{8399 + node}/metrics", timeout=30) as response:
+        return response.read().decode().count("\nquorate_quic_rtt_seconds{")
 
 
 def idle_cost(nodes):
@@ -52,10 +52,10 @@ def verified_load(label, args):
 
 
 def victims(count):
-    """Returns nodes of which no two own the same partition, so that each keeps a quorum."""
-    partitions = [set(partition["replicas"][:3]) for partition in ask("ring show")["partitions"]]
+    """Returns nodes that share no partition, so that killing them leaves every partition a quorum."""
+    partitions = [set(partition["replicas"][:3]) for partition in query_json("ring show")["partitions"]]
     chosen = set()
-    # The client's profile begins with the first nodes.
+    # Prefer high-numbered nodes, because the client's profile starts with the first ones.
     for name in sorted(set.union(*partitions), key=lambda name: -int(name[1:])):
         if len(chosen) < count and not any(name in owners and owners & chosen for owners in partitions):
             chosen.add(name)
@@ -70,14 +70,14 @@ def replace_a_tenth(args):
     new = [f"n{args.nodes + number + 1}" for number in range(len(dead))]
     for _ in new:
         run(QUORATE, "dev add")
-    while sum(node["state"] == "down" for node in ask("cluster status")["nodes"]) < len(dead):
+    while sum(node["state"] == "down" for node in query_json("cluster status")["nodes"]) < len(dead):
         time.sleep(1)
-    operate(f"ring stage join {' '.join(new)} --timeout 1m")
+    run_retrying(f"ring stage join {' '.join(new)} --timeout 1m")
     for name in dead:
-        operate(f"ring stage remove {name} --dead --timeout 1m")
-    operate(f"ring commit {ask('ring plan')['digest']} --timeout 1m", [CONFLICT])
-    operate("ring wait")
-    members = {name for partition in ask("ring show")["partitions"] for name in partition["replicas"]}
+        run_retrying(f"ring stage remove {name} --dead --timeout 1m")
+    run_retrying(f"ring commit {query_json('ring plan')['digest']} --timeout 1m", [CONFLICT])
+    run_retrying("ring wait")
+    members = {name for partition in query_json("ring show")["partitions"] for name in partition["replicas"]}
     if members & set(dead) or not members >= set(new):
         sys.exit("the ring has not changed as staged")
     print(f"{len(dead)} nodes were killed and replaced in {time.monotonic() - began:.0f} s")
@@ -100,14 +100,14 @@ def main():
         with cluster(f"--nodes {args.nodes} --zones 3"):
             print(f"{args.nodes} nodes have started and converged in {time.monotonic() - began:.0f} s")
             print(f"that is {idle_cost(args.nodes) / small:.2f} times as much CPU time as among 8")
-            operate("bucket create bench --timeout 1m", [CONFLICT])
+            run_retrying("bucket create bench --timeout 1m", [CONFLICT])
             with concurrent.futures.ThreadPoolExecutor() as pool:
                 load = pool.submit(verified_load, "during the replacement", args)
                 time.sleep(args.seconds / 6)
                 replace_a_tenth(args)
                 load.result()
             converge()
-            records = ask("verify --timeout 10m")["records"]
+            records = query_json("verify --timeout 10m")["records"]
             print(f"all replicas agree: {records} copies of {args.records} records")
 
 

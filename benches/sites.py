@@ -56,32 +56,32 @@ def latencies(args):
     print(f"local p99 / one site's: {statistics.median(ratios):.2f} ({ratios[0]:.2f} to {ratios[-1]:.2f})")
 
 
-def load(prefix, keys, size):
+def bulk_load(prefix, keys, size):
     """Writes new keys through eu, with random values."""
     lines = (f"{prefix}{key}\t{os.urandom(size // 2).hex()}\n" for key in range(keys))
     run(QUORATE, "import default - --format tsv --timeout 1m", "".join(lines))
 
 
-def crossed():
+def cross_site_bytes():
     """Returns the bytes that the nodes of eu have sent to those of us."""
     words = run("nft", "list table ip sites").split()
     return int(words[words.index("bytes") + 1])
 
 
 def traffic(args):
-    before = crossed()
-    load("large", args.values, VALUE_BYTES)
+    before = cross_site_bytes()
+    bulk_load("large", args.values, VALUE_BYTES)
     converge()
-    ratio = (crossed() - before) / (args.values * VALUE_BYTES)
+    ratio = (cross_site_bytes() - before) / (args.values * VALUE_BYTES)
     print(f"bytes to the other site for each byte written, in {args.values} values of 10 kB: {ratio:.2f}")
 
 
 def catch_up(args):
     run(QUORATE, "dev cut --site us")
-    # Otherwise the first writes wait in the connections, and arrive without a comparison.
+    # Wait for failure detection, or the first writes would stay buffered and bypass anti-entropy.
     while run(QUORATE, "cluster status --output json").count('"state":"down"') < 3:
         time.sleep(0.5)
-    load("small", args.keys, 100)
+    bulk_load("small", args.keys, 100)
     run(QUORATE, "dev heal")
     began = time.monotonic()
     converge()

@@ -38,7 +38,7 @@ def follow(node):
         if page["snapshot_ends"]:
             db.execute("delete from rows where is_old")
         db.execute("update feed set cursor = ?, is_current = ?", (page["cursor"], page["current"]))
-    return not page.get("stalled")  # Else this node cannot read some key, and another one may.
+    return not page.get("stalled")  # If stalled, this node cannot read some key, so try another node.
 
 
 for node in itertools.cycle(nodes):
@@ -46,7 +46,7 @@ for node in itertools.cycle(nodes):
         while follow(node):
             pass
     except urllib.error.HTTPError as error:
-        if error.code == 410:  # Changes may be missing: begin again.
+        if error.code == 410:  # Changes may be missing: restart with a snapshot.
             with db:
                 db.execute("update feed set cursor = '', is_current = false")
         elif error.code != 503:

@@ -1,5 +1,5 @@
 // Makes the calls of `cases.txt` in JavaScript: `driver.mjs TOKEN_FILE`.
-// Each line of input is a call, and each line of output is its answer, both as JSON.
+// Each line of input is a call, and each line of output is its result, both as JSON.
 
 import { once } from "node:events";
 import { readFileSync } from "node:fs";
@@ -8,39 +8,39 @@ import { setTimeout } from "node:timers/promises";
 import { Client, documentOf, QuorateError } from "../../client/js/dist/index.js";
 
 const TIMEOUT_MS = 180_000;
-let db, begun, lock, feed;
+let db, pendingCall, lock, feed;
 
 const camelCase = (name) => name.replace(/_(.)/g, (_, letter) => letter.toUpperCase());
 const millis = (seconds) => (typeof seconds === "number" ? seconds * 1000 : seconds);
 
-function optionsOf(terms) {
+function optionsOf(args) {
   const options = {};
-  for (const [name, value] of Object.entries(terms.options)) {
+  for (const [name, value] of Object.entries(args.options)) {
     const isTime = ["lease", "timeout", "ttl"].includes(name);
     options[name === "again" ? "opId" : camelCase(name)] = isTime ? millis(value) : value;
   }
   return options;
 }
 
-function entryOf(terms) {
-  const [key, value] = terms.words;
-  return { key, ...(value === undefined ? {} : { value }), ...optionsOf(terms) };
+function entryOf(args) {
+  const [key, value] = args.words;
+  return { key, ...(value === undefined ? {} : { value }), ...optionsOf(args) };
 }
 
-async function call(verb, terms) {
-  const { words } = terms;
+async function call(verb, args) {
+  const { words } = args;
   const [bucket, key, last] = words;
-  const options = optionsOf(terms);
+  const options = optionsOf(args);
   switch (verb) {
     case "connect":
       db = new Client(words, { token: readFileSync(process.argv[2], "utf8"), ...options });
       feed = undefined;
       return;
     case "begin":
-      begun = call(words[0], { ...terms, words: words.slice(1) }).catch((error) => error);
+      pendingCall = call(words[0], { ...args, words: words.slice(1) }).catch((error) => error);
       return;
     case "finish":
-      return begun;
+      return pendingCall;
     case "lock":
       lock = await db.lock(bucket, key, options);
       return lock;
@@ -71,19 +71,19 @@ async function call(verb, terms) {
     case "put_many":
     case "patch_many":
     case "delete_many":
-      return db[camelCase(verb)](bucket, terms.entries.map(entryOf), options);
+      return db[camelCase(verb)](bucket, args.entries.map(entryOf), options);
     default:
       return db[verb](...words, options);
   }
 }
 
-function show(result = {}) {
+function toJson(result = {}) {
   if (result instanceof QuorateError) {
     const { code, applied, opId = null, causeCode = null, message } = result;
     return { error: code, maybe_applied: applied === "maybe", op_id: opId, cause: causeCode, message };
   }
   if (result instanceof Error) return { error: result.stack };
-  if (Array.isArray(result)) return { entries: result.map(show) };
+  if (Array.isArray(result)) return { entries: result.map(toJson) };
   if (typeof result === "bigint") return { number: Number(result) };
   const { values, context, token, conflicts } = result;
   const document = String(values).startsWith("{") ? documentOf(result) : null;
@@ -91,8 +91,8 @@ function show(result = {}) {
 }
 
 for await (const line of createInterface(process.stdin)) {
-  const hangs = setTimeout(TIMEOUT_MS, new Error("the call does not end"));
-  const answer = await Promise.race([call(...JSON.parse(line)), hangs]).then(show, show);
-  console.log(JSON.stringify(answer, (_, value) => (typeof value === "bigint" ? Number(value) : value)));
+  const timedOut = setTimeout(TIMEOUT_MS, new Error("the call does not end"));
+  const output = await Promise.race([call(...JSON.parse(line)), timedOut]).then(toJson, toJson);
+  console.log(JSON.stringify(output, (_, value) => (typeof value === "bigint" ? Number(value) : value)));
 }
 process.exit();

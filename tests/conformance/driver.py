@@ -1,6 +1,6 @@
 """Makes the calls of `cases.txt` in Python: `driver.py Client|AsyncClient TOKEN_FILE`.
 
-Each line of input is a call, and each line of output is its answer, both as JSON.
+Each line of input is a call, and each line of output is its result, both as JSON.
 """
 
 import asyncio
@@ -27,14 +27,14 @@ async def next_of(iterator):
 
 
 class Driver:
-    async def answer(self, verb, terms):
+    async def execute(self, verb, args):
         try:
-            return self.show(await asyncio.wait_for(self.call(verb, **terms), TIMEOUT_SECONDS))
+            return self.to_json(await asyncio.wait_for(self.call(verb, **args), TIMEOUT_SECONDS))
         except Exception as error:
-            return self.show(error)
+            return self.to_json(error)
 
     async def call(self, verb, words, options, entries):
-        # The condition takes the result of the read, not its context.
+        # Python's `if_match` takes the result of the read, not its context.
         if "if_match" in options:
             options["if_match"] = self.got
         match verb:
@@ -43,9 +43,9 @@ class Driver:
                 self.db = getattr(quorate_client, sys.argv[1])(words, token=token, **options)
                 self.feed = None
             case "begin":
-                self.begun = asyncio.create_task(self.call(words[0], words[1:], options, entries))
+                self.pending_call = asyncio.create_task(self.call(words[0], words[1:], options, entries))
             case "finish":
-                return await self.begun
+                return await self.pending_call
             case "lock":
                 self.block = self.db.lock(*words, **options)
                 self.lock = await invoke(self.block.__aenter__ if IS_ASYNC else self.block.__enter__)
@@ -75,7 +75,7 @@ class Driver:
                 return await invoke(getattr(self.db, verb), *words, **options)
         return {}
 
-    def show(self, result):
+    def to_json(self, result):
         match result:
             case Got():
                 self.got = result
@@ -90,7 +90,7 @@ class Driver:
             case int():
                 return {"number": result}
             case list():
-                return {"entries": [self.show(entry) for entry in result]}
+                return {"entries": [self.to_json(entry) for entry in result]}
             case QuorateError():
                 return {
                     "error": result.code,
@@ -109,7 +109,7 @@ class Driver:
 async def main():
     driver = Driver()
     while line := await asyncio.to_thread(sys.stdin.readline):
-        print(json.dumps(await driver.answer(*json.loads(line))), flush=True)
+        print(json.dumps(await driver.execute(*json.loads(line))), flush=True)
     # After a failed case, a thread may still be inside its call.
     os._exit(0)
 

@@ -7,35 +7,35 @@ export type Binary = Buffer<ArrayBuffer>;
 
 const hasBuffer = typeof Buffer === "function";
 
-/** What a browser gets instead of a `Buffer`. */
+/** Replaces `Buffer` in browsers. Like a `Buffer`, it converts to a string as UTF-8. */
 class Utf8Array extends Uint8Array {
   override toString(): string {
     return new TextDecoder("utf-8", { ignoreBOM: true }).decode(this);
   }
 }
 
-/** Unlike `instanceof`, this knows the arrays of other realms, such as a frame or a test's sandbox. */
-export function isBytes(given: unknown): given is Bytes {
-  return typeof given === "string" || Object.prototype.toString.call(given) === "[object Uint8Array]";
+/** Unlike `instanceof`, this also recognises arrays from other realms, such as a frame or test sandbox. */
+export function isBytes(data: unknown): data is Bytes {
+  return typeof data === "string" || Object.prototype.toString.call(data) === "[object Uint8Array]";
 }
 
-/** Returns a copy, so that each retry sends the same bytes, whatever the caller does with them. */
-export function bytes(given: Bytes): Binary {
-  // UTF-8 has no form for half of a surrogate pair, so different strings would get the same bytes.
-  if (typeof given === "string" && /\p{Surrogate}/u.test(given)) {
+/** Returns a copy, so that retries send the same bytes even if the caller modifies its array. */
+export function bytes(data: Bytes): Binary {
+  // UTF-8 cannot encode an unpaired surrogate, so different strings would map to the same bytes.
+  if (typeof data === "string" && /\p{Surrogate}/u.test(data)) {
     throw invalid("a string contains an unpaired surrogate; pass bytes instead");
   }
-  if (hasBuffer) return Buffer.from(given);
-  return new Utf8Array(typeof given === "string" ? new TextEncoder().encode(given) : given) as Binary;
+  if (hasBuffer) return Buffer.from(data);
+  return new Utf8Array(typeof data === "string" ? new TextEncoder().encode(data) : data) as Binary;
 }
 
 /** Returns one character for each byte. */
-export function latin1(given: Bytes): string {
-  if (hasBuffer) return bytes(given).toString("latin1");
-  return Array.from(bytes(given), (byte) => String.fromCharCode(byte)).join("");
+export function latin1(data: Bytes): string {
+  if (hasBuffer) return bytes(data).toString("latin1");
+  return Array.from(bytes(data), (byte) => String.fromCharCode(byte)).join("");
 }
 
-export const toBase64 = (given: Bytes) => (hasBuffer ? bytes(given).toString("base64") : btoa(latin1(given)));
+export const toBase64 = (data: Bytes) => (hasBuffer ? bytes(data).toString("base64") : btoa(latin1(data)));
 
 export function fromBase64(text: string): Binary {
   if (hasBuffer) return Buffer.from(text, "base64");

@@ -1,24 +1,24 @@
-// Builds the request of each operation, from options that are checked already.
+// Builds the request of each operation from validated options.
 //
-// A key is always a parameter. In the path, a proxy could resolve its dots and slashes to another route.
+// Keys go in the query string. In the path, a proxy could normalise dots and slashes into another route.
 
 import { bytes } from "./bytes.js";
-import * as check from "./check.js";
+import * as check from "./validate.js";
 import { invalid } from "./errors.js";
 import type { Call } from "./operation.js";
 import type * as T from "./types.js";
 import { duration, type KeyJson } from "./wire.js";
 
-/** How long one request waits for a change: less than proxies allow. A silent node is noticed after it. */
-export const WAIT = 5_000;
+/** The length of a long poll: below proxy timeouts. An unresponsive node is detected only after it. */
+export const LONG_POLL_MS = 5_000;
 
 /** A key in its bucket. */
-export interface Target {
+export interface BucketKey {
   bucket: string;
   key: Uint8Array;
 }
 
-export function target(bucket: unknown, key: unknown): Target {
+export function target(bucket: unknown, key: unknown): BucketKey {
   return { bucket: check.name(bucket, "a bucket's name"), key: check.key(key, "a key") };
 }
 
@@ -26,7 +26,7 @@ export function pathOf(root: string, ...names: string[]): string {
   return [root, ...names.map((name) => check.name(name, "the name of a bucket or index"))].join("/");
 }
 
-export function read({ bucket, key }: Target, { sort, r, pr, sites }: T.GetOptions): Call {
+export function read({ bucket, key }: BucketKey, { sort, r, pr, sites }: T.GetOptions): Call {
   return { method: "GET", path: `/kv/${bucket}`, query: { key, sort, r, pr, sites }, expect: "found" };
 }
 
@@ -35,57 +35,57 @@ export function range(path: string, options: T.FindOptions & { key?: Uint8Array 
   return { method: "GET", path, query: { key, eq, prefix, from, to, skipped, reverse, r }, expect: "items" };
 }
 
-export function waiting(call: Call, tag: string | undefined, waits = WAIT): Call {
-  const query = { ...call.query, wait: duration(waits) };
-  return { ...call, query, headers: { "if-none-match": tag || undefined }, waits };
+export function longPoll(call: Call, tag: string | undefined, waitMs = LONG_POLL_MS): Call {
+  const query = { ...call.query, wait: duration(waitMs) };
+  return { ...call, query, headers: { "if-none-match": tag || undefined }, waitMs };
 }
 
-export function put(target: Target, value: unknown, options: T.PutOptions): Call {
+export function put(target: BucketKey, value: unknown, options: T.PutOptions): Call {
   return { ...write(undefined, target, options), body: check.value(value, "a value") };
 }
 
-export function patch(target: Target, fields: unknown, options: T.PatchOptions): Call {
+export function patch(target: BucketKey, fields: unknown, options: T.PatchOptions): Call {
   return { ...write("patch", target, options), body: check.patch(fields, "a patch") };
 }
 
-export function remove(target: Target, options: T.DeleteOptions): Call {
+export function remove(target: BucketKey, options: T.DeleteOptions): Call {
   return write("delete", target, options);
 }
 
-/** The client reads before the delete, not the node: a retry that read again could delete a newer value. */
+/** Whether a delete must read first. The client reads once: a read per retry could delete a newer value. */
 export function needsRead({ context, ifMatch, ifVersion }: T.DeleteOptions): boolean {
   return (context ?? ifMatch ?? ifVersion) === undefined;
 }
 
-export function removeSeen(target: Target, options: T.DeleteOptions, seen: KeyJson): Call {
-  // A strong key is deleted whatever it holds; a context would be a condition there.
+export function removeSeen(target: BucketKey, options: T.DeleteOptions, seen: KeyJson): Call {
+  // Delete a strong key unconditionally. In strong mode, a context would act as a condition.
   if (seen.version !== undefined) return write("delete", target, { ...options, blind: true });
   if (options.opId !== undefined)
     throw invalid("a delete with an opId needs the context of its first attempt");
   return { ...remove(target, { ...options, context: seen.context ?? "" }), unrepeatable: true };
 }
 
-/** Returns the put of an update. It keeps the newest sibling's type, and the latest expiry. */
-export function replace(target: Target, value: unknown, options: T.PutOptions, old: T.Sibling[]): Call {
+/** Builds the put of an update, keeping the newest sibling's content type and the latest expiry. */
+export function replace(target: BucketKey, value: unknown, options: T.PutOptions, old: T.Sibling[]): Call {
   const [newest] = [...old].sort((a, b) => Number(b.writtenAt) - Number(a.writtenAt));
   const end = Math.max(...old.map((sibling) => Number(sibling.expiresAt ?? Infinity)));
-  const kept = { contentType: newest?.contentType, ttl: end === Infinity ? 0 : undefined };
+  const inherited = { contentType: newest?.contentType, ttl: end === Infinity ? 0 : undefined };
   const expiresAt = options.ttl === undefined && Number.isFinite(end) ? end : undefined;
-  const call = put(target, value, { ...kept, ...options, ttl: options.ttl ?? kept.ttl });
+  const call = put(target, value, { ...inherited, ...options, ttl: options.ttl ?? inherited.ttl });
   const keepsTtl = options.ttl === undefined && old.length > 0;
   const headers = { ...call.headers, "x-quorate-keep-ttl": keepsTtl ? "true" : undefined };
   return { ...call, headers, expiresAt, unrepeatable: true };
 }
 
-export function manage(method: "PUT" | "DELETE", path: string, json?: string): Call {
+export function adminCall(method: "PUT" | "DELETE", path: string, json?: string): Call {
   if (json === undefined) return { method, path };
   return { method, path, body: bytes(json), headers: { "content-type": "application/json" }, expect: "name" };
 }
 
-/** Each write is a POST. nginx repeats a PUT or DELETE on another node, whose "not applied" is then false. */
+/** Builds a write as a POST: nginx retries a PUT or DELETE elsewhere, making "not applied" unreliable. */
 export function write(
   op: string | undefined,
-  { bucket, key }: Target,
+  { bucket, key }: BucketKey,
   options: T.PutOptions & { by?: number | bigint; blind?: true },
 ): Call {
   const { by, blind, sort, w, pw, sites, sloppy, opId, context, ifMatch, ifAbsent, ifVersion } = options;
@@ -100,7 +100,7 @@ export function write(
     query: { key, op, by, blind, sort, w, pw, sites, sloppy, ttl, if_version: ifVersion },
     headers: {
       "content-type": options.contentType || undefined,
-      // Even an empty context is sent: it has seen nothing, which is not the same as giving none.
+      // Send even an empty context: it covers no version, which differs from sending no context.
       "x-quorate-context": hasCondition ? undefined : context,
       "if-match": ifMatch ? `"${ifMatch}"` : undefined,
       "if-none-match": ifAbsent || ifMatch === "" ? "*" : undefined,

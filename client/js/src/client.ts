@@ -1,24 +1,33 @@
-// The operations. Each one checks its arguments and builds a request; `sender.ts` delivers it.
+// The public operations. Each validates its arguments and builds a request, which `sender.ts` sends.
 
 import { bytes } from "./bytes.js";
 import * as calls from "./calls.js";
-import { manage, pathOf, WAIT } from "./calls.js";
-import * as check from "./check.js";
-import type { Last } from "./check.js";
+import { adminCall, pathOf, LONG_POLL_MS } from "./calls.js";
+import * as check from "./validate.js";
+import type { OptionsArg } from "./validate.js";
 import { ConflictError, invalid, QuorateError, UnavailableError } from "./errors.js";
-import { contains, decodeSpelled, diff, encode, isPlain, type JsonObject, respell, setsNull } from "./json.js";
+import {
+  contains,
+  decodeVerbatim,
+  diff,
+  encode,
+  isPlain,
+  type JsonObject,
+  restoreNumberText,
+  setsNull,
+} from "./json.js";
 import { Listing, type Page } from "./listing.js";
 import { Lease, type Lock } from "./lock.js";
-import * as many from "./many.js";
+import * as many from "./multi-key.js";
 import type { Call } from "./operation.js";
 import { backoff } from "./retry.js";
-import { type How, Sender } from "./sender.js";
+import { type SendOptions, Sender } from "./sender.js";
 import { now, sleep } from "./time.js";
 import type * as T from "./types.js";
 import * as wire from "./wire.js";
 
 /**
- * A client of one cluster. Make one in each thread, and share it. An idle one lets the process exit.
+ * A client of one cluster. Create one per thread, and share it. An idle client lets the process exit.
  *
  * Each call tries other nodes until its timeout, and a write is applied once however often it is sent.
  * A call fails with a `QuorateError`. Only after an `UnknownOutcomeError` may a write have been applied.
@@ -26,7 +35,7 @@ import * as wire from "./wire.js";
 export class Client {
   readonly #sender: Sender;
   /** Acquisitions and releases in progress. */
-  readonly #lockWork = new Set<Promise<unknown>>();
+  readonly #lockTasks = new Set<Promise<unknown>>();
 
   /** Takes the HTTP addresses of some nodes. It connects at the first call. */
   constructor(nodes: string | readonly string[], ...last: [options: T.ClientOptions]) {
@@ -36,10 +45,10 @@ export class Client {
     this.#sender = new Sender(addresses, options);
   }
 
-  /** Aborts all calls and the signals of held locks, gives those locks back, and closes the connections. */
+  /** Aborts all calls and the signals of held locks, releases those locks, and closes the connections. */
   async close(): Promise<void> {
     this.#sender.stop();
-    await Promise.allSettled(this.#lockWork);
+    await Promise.allSettled(this.#lockTasks);
     await this.#sender.nodes.close();
   }
 
@@ -48,13 +57,18 @@ export class Client {
   }
 
   /** Reads a key. A missing key has no values. */
-  async get(bucket: string, key: T.Bytes, ...last: Last<T.GetOptions>): Promise<T.Got> {
+  async get(bucket: string, key: T.Bytes, ...last: OptionsArg<T.GetOptions>): Promise<T.Got> {
     const options = check.options(last, check.GET);
-    return wire.gotOf(await this.#read(calls.target(bucket, key), options));
+    return wire.parseGot(await this.#read(calls.target(bucket, key), options));
   }
 
-  /** Writes a value. In a bucket with siblings, it replaces only what the option `context` has seen. */
-  async put(bucket: string, key: T.Bytes, value: T.Bytes, ...last: Last<T.PutOptions>): Promise<T.Written> {
+  /** Writes a value. In a bucket with siblings, it replaces only the values that `context` covers. */
+  async put(
+    bucket: string,
+    key: T.Bytes,
+    value: T.Bytes,
+    ...last: OptionsArg<T.PutOptions>
+  ): Promise<T.Written> {
     const options = check.options(last, check.PUT);
     return this.#write(calls.put(calls.target(bucket, key), value, options), options);
   }
@@ -67,38 +81,38 @@ export class Client {
     bucket: string,
     key: T.Bytes,
     fields: T.Patch,
-    ...last: Last<T.PatchOptions>
+    ...last: OptionsArg<T.PatchOptions>
   ): Promise<T.Written> {
     const options = check.options(last, check.PATCH);
     return this.#write(calls.patch(calls.target(bucket, key), fields, options), options);
   }
 
-  /** Deletes what the option `context` has seen. Without a context or condition, it reads the key first. */
-  async delete(bucket: string, key: T.Bytes, ...last: Last<T.DeleteOptions>): Promise<T.Written> {
+  /** Deletes the values that `context` covers. Without a context or condition, it reads the key first. */
+  async delete(bucket: string, key: T.Bytes, ...last: OptionsArg<T.DeleteOptions>): Promise<T.Written> {
     const options = check.options(last, check.DELETE);
     const target = calls.target(bucket, key);
     if (!calls.needsRead(options)) return this.#write(calls.remove(target, options), options);
-    const how = { ...options, began: now() };
-    return this.#write(calls.removeSeen(target, options, await this.#read(target, how)), how);
+    const sendOptions = { ...options, began: now() };
+    return this.#write(calls.removeSeen(target, options, await this.#read(target, sendOptions)), sendOptions);
   }
 
-  /** Reads any number of keys. Returns for each, in their order, what `get` would return or throw. */
+  /** Reads any number of keys. Returns each key's `get` result or error, in input order. */
   async getMany(
     bucket: string,
     keys: Iterable<T.Bytes | T.GetEntry>,
-    ...last: Last<T.GetManyOptions>
+    ...last: OptionsArg<T.GetManyOptions>
   ): Promise<(T.Got | QuorateError)[]> {
     return many.getMany(this.#sender, bucket, keys, check.options(last, check.GET_MANY));
   }
 
   /**
-   * Writes any number of different keys, not atomically. Returns for each, in their order, what `put` would
-   * return or throw. It does so after an abort too, where unsent writes have the code `aborted`.
+   * Writes any number of distinct keys, not atomically. Returns each key's `put` result or error, in input
+   * order. Results are also returned after an abort, with the code `aborted` for unsent writes.
    */
   async putMany(
     bucket: string,
     entries: Iterable<T.PutEntry | readonly [key: T.Bytes, value: T.Bytes]>,
-    ...last: Last<T.PutManyOptions>
+    ...last: OptionsArg<T.PutManyOptions>
   ): Promise<(T.Written | QuorateError)[]> {
     return many.putMany(this.#sender, bucket, entries, check.options(last, check.PUT_MANY));
   }
@@ -107,7 +121,7 @@ export class Client {
   async patchMany(
     bucket: string,
     entries: Iterable<T.PatchEntry | readonly [key: T.Bytes, fields: T.Patch]>,
-    ...last: Last<T.PatchManyOptions>
+    ...last: OptionsArg<T.PatchManyOptions>
   ): Promise<(T.Written | QuorateError)[]> {
     return many.patchMany(this.#sender, bucket, entries, check.options(last, check.PATCH_MANY));
   }
@@ -116,39 +130,39 @@ export class Client {
   async deleteMany(
     bucket: string,
     keys: Iterable<T.Bytes | T.DeleteEntry>,
-    ...last: Last<T.DeleteManyOptions>
+    ...last: OptionsArg<T.DeleteManyOptions>
   ): Promise<(T.Written | QuorateError)[]> {
     return many.deleteMany(this.#sender, bucket, keys, check.options(last, check.DELETE_MANY));
   }
 
   /**
-   * Reads a key, and replaces its values by what `merge` makes of them. `merge` gets no value if the key
-   * is missing, and several after concurrent writes. It is called again if another writer was faster.
-   * Without the options `ttl` and `contentType`, it keeps the latest expiry, and the newest value's type.
-   * A `renew` between the read and the write is preserved. With siblings, one that is still in progress, or
-   * across a partition, can be lost.
+   * Reads a key, and replaces its values with the result of `merge`. `merge` receives no value if the key is
+   * missing, and several after concurrent writes. It is called again if the key changes in between. Without
+   * the options `ttl` and `contentType`, the latest expiry and the newest value's type are kept. A `renew`
+   * between the read and the write is preserved. With siblings, a renewal can be lost if it is still in
+   * progress or on the other side of a network partition.
    */
   async update(
     bucket: string,
     key: T.Bytes,
     merge: (values: Buffer[]) => T.Bytes | Promise<T.Bytes>,
-    ...last: Last<T.UpdateOptions>
+    ...last: OptionsArg<T.UpdateOptions>
   ): Promise<T.Written> {
     const options = check.options(last, check.UPDATE);
     const target = calls.target(bucket, key);
     check.callback(merge, "merge");
     const prepare = ({ values }: T.Got) => merge(values);
-    return this.#readAndWrite(target, options, prepare, async (value, got, how) => {
+    return this.#readModifyWrite(target, options, prepare, async (value, got, sendOptions) => {
       const { siblings, context, version } = got;
       const put = (conditions: T.Conditions) =>
         calls.replace(target, value, { ...options, ...conditions }, siblings);
       try {
-        return await this.#write(put({ ifMatch: context }), how);
+        return await this.#write(put({ ifMatch: context }), sendOptions);
       } catch (error) {
         const isUnavailable = error instanceof UnavailableError && error.code === "unavailable";
         if (!isUnavailable || version !== undefined) throw error;
-        // Too few replicas can check the condition. Here it only makes siblings rarer, so do without.
-        return this.#write(put({ context }), { ...how, began: now() });
+        // Too few replicas can check the condition. It only makes siblings rarer, so retry without it.
+        return this.#write(put({ context }), { ...sendOptions, began: now() });
       }
     });
   }
@@ -163,7 +177,7 @@ export class Client {
     bucket: string,
     key: T.Bytes,
     change: (document: Partial<Shape>) => unknown,
-    ...last: Last<T.EditOptions>
+    ...last: OptionsArg<T.EditOptions>
   ): Promise<T.Written> {
     const options = check.options(last, check.EDIT);
     const target = calls.target(bucket, key);
@@ -171,8 +185,8 @@ export class Client {
     const prepare = async (got: T.Got) => {
       const document = wire.documentOf<Shape>(got) ?? {};
       const result = await change(document);
-      const stored = decodeSpelled(String(got.values[0] ?? "{}")) as object;
-      const edited = respell(document, stored) as object;
+      const stored = decodeVerbatim(String(got.values[0] ?? "{}")) as object;
+      const edited = restoreNumberText(document, stored) as object;
       const fields = diff(stored, edited);
       if (Object.keys(fields).length === 0 && isPlain(result) && !contains(document, result)) {
         throw invalid("change must alter the document in place, not return another one");
@@ -182,19 +196,26 @@ export class Client {
       if (!setsNull(fields, edited)) return patch;
       // Only a put can store a null.
       const contentType = got.siblings[0]?.contentType ?? "application/json";
-      // A document keeps its expiry by itself.
+      // The node preserves a document's expiry, so only other modes need it copied.
       const old = got.siblings.filter((sibling) => !sibling.isDocument);
       return calls.replace(target, encode(edited), { ...seen, contentType }, old);
     };
-    return this.#readAndWrite(target, options, prepare, (call, _, how) => this.#write(call, how));
+    return this.#readModifyWrite(target, options, prepare, (call, _, sendOptions) =>
+      this.#write(call, sendOptions),
+    );
   }
 
   /**
-   * Gives a value a new time to live; `NotFoundError` if there is none. It never undoes a put or a delete.
-   * Modes lww and counter have no renewals. With siblings, the answer has the renewed value in
-   * `others`, and an empty context, because you may not have read it.
+   * Sets a value's time to live, in milliseconds; throws `NotFoundError` if there is no value. It never
+   * undoes a put or a delete. Modes lww and counter do not support it. With siblings, the result has the
+   * renewed value in `others`, and an empty context, because you may not have read that value.
    */
-  async renew(bucket: string, key: T.Bytes, ttl: number, ...last: Last<T.WriteOptions>): Promise<T.Written> {
+  async renew(
+    bucket: string,
+    key: T.Bytes,
+    ttl: number,
+    ...last: OptionsArg<T.WriteOptions>
+  ): Promise<T.Written> {
     const options = check.options(last, check.WRITE);
     check.duration(ttl, "ttl");
     return this.#write(calls.write("renew", calls.target(bucket, key), { ...options, ttl }), options);
@@ -205,7 +226,7 @@ export class Client {
     bucket: string,
     key: T.Bytes,
     value: T.Bytes,
-    ...last: Last<T.ChangeOptions>
+    ...last: OptionsArg<T.ChangeOptions>
   ): Promise<T.Written> {
     const options = check.options(last, check.CHANGE);
     const call = calls.write("append", calls.target(bucket, key), options);
@@ -223,19 +244,24 @@ export class Client {
     const options = check.options(last, check.CHANGE);
     const call = calls.write("increment", calls.target(bucket, key), { ...options, by });
     const { text } = await this.#sender.send(call, options);
-    // `JSON.parse` rounds numbers above 2^53. All other fields of this name hold strings.
+    // Avoid `JSON.parse`, which rounds numbers above 2^53. All other `value` fields hold strings.
     return BigInt(/"value":\s*(-?\d+)/.exec(text)?.[1] as string);
   }
 
   /** Reads a counter, or a number in a strong key. A missing one is 0. */
-  async counter(bucket: string, key: T.Bytes, ...last: Last<T.GetOptions>): Promise<bigint> {
+  async counter(bucket: string, key: T.Bytes, ...last: OptionsArg<T.GetOptions>): Promise<bigint> {
     const text = (await this.get(bucket, key, ...last)).values.join(" ") || "0";
     if (!/^-?\d+$/.test(text)) throw invalid("the key does not hold a single integer; read it with get");
     return BigInt(text);
   }
 
   /** Adds a member to a set, which is a key in a sorted bucket. Members are the sort keys of `items`. */
-  async add(bucket: string, key: T.Bytes, member: T.Bytes, ...last: Last<T.AddOptions>): Promise<T.Written> {
+  async add(
+    bucket: string,
+    key: T.Bytes,
+    member: T.Bytes,
+    ...last: OptionsArg<T.AddOptions>
+  ): Promise<T.Written> {
     const options = check.options(last, check.ADD);
     const sort = check.sort(member, "a member");
     return this.#write(calls.write("add", calls.target(bucket, key), { ...options, sort }), options);
@@ -246,14 +272,14 @@ export class Client {
     bucket: string,
     key: T.Bytes,
     member: T.Bytes,
-    ...last: Last<T.RemoveOptions>
+    ...last: OptionsArg<T.RemoveOptions>
   ): Promise<T.Written> {
     const options = check.options(last, check.REMOVE);
     return this.delete(bucket, key, { ...options, sort: check.sort(member, "a member") });
   }
 
   /** Lists the items of a collection, in the order of their sort keys. */
-  items(bucket: string, key: T.Bytes, ...last: Last<T.RangeOptions>): Listing<T.Item> {
+  items(bucket: string, key: T.Bytes, ...last: OptionsArg<T.RangeOptions>): Listing<T.Item> {
     const options = check.options(last, check.RANGE);
     return this.#items(calls.target(bucket, key), options, (call) => call);
   }
@@ -262,58 +288,62 @@ export class Client {
   find(bucket: string, index: string, ...last: [options: T.FindOptions]): Listing<T.Item> {
     const options = check.options(last, check.FIND);
     const { eq, prefix, from, to, skipped } = options;
-    // A lookup of a missing input must not find everything.
+    // Require exactly one selector, so that a forgotten term cannot return the whole index.
     if ([eq !== undefined, (prefix ?? from ?? to) !== undefined, skipped].filter(Boolean).length !== 1) {
       throw invalid("find takes either a term, as in { eq: term }, or a range, or skipped");
     }
     const call = calls.range(pathOf("/index", bucket, index), options);
-    return new Listing(this.#sender, call, options, wire.itemOf);
+    return new Listing(this.#sender, call, options, wire.parseItem);
   }
 
-  /** Lists the keys of a bucket, in no useful order. */
-  keys(bucket: string, ...last: Last<T.ListOptions>): Listing<T.Name> {
+  /** Lists the keys of a bucket, in no particular order. */
+  keys(bucket: string, ...last: OptionsArg<T.ListOptions>): Listing<T.Name> {
     const options = check.options(last, check.LIST);
-    return new Listing(this.#sender, calls.range(pathOf("/kv", bucket), options), options, wire.nameOf);
+    return new Listing(this.#sender, calls.range(pathOf("/kv", bucket), options), options, wire.parseName);
   }
 
-  /** Waits until a key differs from the option `unless`. To limit that, pass `AbortSignal.timeout(ms)`. */
-  async wait(bucket: string, key: T.Bytes, ...last: Last<T.WaitOptions>): Promise<T.Got> {
+  /** Waits until a key differs from the context `unless`. `signal: AbortSignal.timeout(ms)` sets a limit. */
+  async wait(bucket: string, key: T.Bytes, ...last: OptionsArg<T.WaitOptions>): Promise<T.Got> {
     const options = check.options(last, check.WAIT);
     const read = calls.read(calls.target(bucket, key), options);
-    const call = calls.waiting(read, options.unless && `"${options.unless}"`);
+    const call = calls.longPoll(read, options.unless && `"${options.unless}"`);
     for (;;) {
       const { json } = await this.#sender.send<wire.KeyJson | undefined>(call, options);
-      if (json) return wire.gotOf(json);
+      if (json) return wire.parseGot(json);
     }
   }
 
   /**
    * Waits until a page of items differs from the one whose `tag` is `unless`; without it, for any item.
-   * If the node cannot pass all deleted items within the timeout, the page is short and has a cursor.
+   * If the node times out while skipping deleted items, the page is short and has a cursor.
    */
-  async waitItems(bucket: string, key: T.Bytes, ...last: Last<T.WaitItemsOptions>): Promise<Page<T.Item>> {
+  async waitItems(
+    bucket: string,
+    key: T.Bytes,
+    ...last: OptionsArg<T.WaitItemsOptions>
+  ): Promise<Page<T.Item>> {
     const options = check.options(last, check.WAIT_ITEMS);
-    const waiting = (call: Call) => calls.waiting(call, options.unless);
-    return this.#items(calls.target(bucket, key), options, waiting).page();
+    const longPoll = (call: Call) => calls.longPoll(call, options.unless);
+    return this.#items(calls.target(bucket, key), options, longPoll).page();
   }
 
   /**
-   * Follows a bucket for ever: first a snapshot, then its changes. If changes may be missing, it begins a
-   * new snapshot. If no node serves it for the timeout, it throws; go on from the saved cursor.
+   * Follows a bucket indefinitely: first a snapshot, then its changes. If changes may be missing, it starts a
+   * new snapshot. Throws if no node serves it within the timeout; resume from the saved cursor.
    */
-  async *feed(bucket: string, ...last: Last<T.FeedOptions>): AsyncGenerator<T.FeedPage, void> {
+  async *feed(bucket: string, ...last: OptionsArg<T.FeedOptions>): AsyncGenerator<T.FeedPage, void> {
     const options = check.options(last, check.FEED);
     const { part, limit, untilCurrent } = options;
     const path = pathOf("/feed", bucket);
     let { cursor, fromNow } = options;
-    // The first page does not wait, so that a consumer learns at once that it is current.
-    for (let wait = 0; ; wait = untilCurrent ? 0 : WAIT) {
+    // The first request does not long-poll, so a consumer learns immediately whether it is current.
+    for (let wait = 0; ; wait = untilCurrent ? 0 : LONG_POLL_MS) {
       const from = !cursor && fromNow ? "now" : undefined;
       const query = { cursor, from, part, limit, wait: wire.duration(wait) };
-      let answer;
+      let response;
       try {
-        const call: Call = { method: "GET", path, query, expect: "changes", waits: WAIT };
-        answer = await this.#sender.send<wire.FeedJson>(call, options);
+        const call: Call = { method: "GET", path, query, expect: "changes", waitMs: LONG_POLL_MS };
+        response = await this.#sender.send<wire.FeedJson>(call, options);
       } catch (error) {
         if (!(error instanceof QuorateError && error.code === "resync")) throw error;
         cursor = undefined;
@@ -321,21 +351,21 @@ export class Client {
         await sleep(backoff(5), [options.signal, this.#sender.closed]);
         continue;
       }
-      if (answer.json.stalled) this.#sender.nodes.avoid(answer.node);
-      const { changes, snapshot_ends: snapshotEnds, current, silent } = answer.json;
+      if (response.json.stalled) this.#sender.nodes.avoid(response.node);
+      const { changes, snapshot_ends: snapshotEnds, current, silent } = response.json;
       const snapshotBegins = !cursor && !fromNow;
-      cursor = answer.json.cursor;
-      yield { snapshotBegins, changes: changes.map(wire.itemOf), snapshotEnds, cursor, current, silent };
+      cursor = response.json.cursor;
+      yield { snapshotBegins, changes: changes.map(wire.parseItem), snapshotEnds, cursor, current, silent };
       if (untilCurrent && current) return;
     }
   }
 
-  /** Waits until a key of a strong bucket is free, and takes it. The option `signal` ends only the wait. */
-  async lock(bucket: string, key: T.Bytes, ...last: Last<T.LockOptions>): Promise<Lock> {
+  /** Acquires a lock on a key of a strong bucket, waiting until it is free. `signal` aborts only the wait. */
+  async lock(bucket: string, key: T.Bytes, ...last: OptionsArg<T.LockOptions>): Promise<Lock> {
     const options = check.options(last, check.LOCK);
     const track = (work: Promise<unknown>) => {
-      const forget = () => this.#lockWork.delete(work);
-      this.#lockWork.add(work);
+      const forget = () => this.#lockTasks.delete(work);
+      this.#lockTasks.add(work);
       work.then(forget, forget);
     };
     return new Lease(this.#sender, calls.target(bucket, key), options, track).acquire();
@@ -346,7 +376,7 @@ export class Client {
     bucket: string,
     key: T.Bytes,
     work: (lock: Lock) => Result | Promise<Result>,
-    ...last: Last<T.LockOptions>
+    ...last: OptionsArg<T.LockOptions>
   ): Promise<Result> {
     check.callback(work, "work");
     const lock = await this.lock(bucket, key, ...last);
@@ -354,7 +384,7 @@ export class Client {
     try {
       result = await work(lock);
     } catch (error) {
-      await lock.release().catch(() => {}); // The error of the work matters more.
+      await lock.release().catch(() => {}); // The error from `work` takes precedence.
       throw error;
     }
     await lock.release();
@@ -362,35 +392,35 @@ export class Client {
   }
 
   /** Lists the buckets. */
-  async buckets(...last: Last<T.CallOptions>): Promise<T.Bucket[]> {
+  async buckets(...last: OptionsArg<T.CallOptions>): Promise<T.Bucket[]> {
     const options = check.options(last, check.CALL);
     const call: Call = { method: "GET", path: "/v1/buckets", expect: "buckets" };
-    return (await this.#sender.send<{ buckets: object[] }>(call, options)).json.buckets.map(wire.bucketOf);
+    return (await this.#sender.send<{ buckets: object[] }>(call, options)).json.buckets.map(wire.parseBucket);
   }
 
   /** Returns the settings of a bucket. */
-  async getBucket(bucket: string, ...last: Last<T.CallOptions>): Promise<T.Bucket> {
+  async getBucket(bucket: string, ...last: OptionsArg<T.CallOptions>): Promise<T.Bucket> {
     const options = check.options(last, check.CALL);
     const call: Call = { method: "GET", path: pathOf("/v1/buckets", bucket), expect: "name" };
-    return wire.bucketOf((await this.#sender.send<object>(call, options)).json);
+    return wire.parseBucket((await this.#sender.send<object>(call, options)).json);
   }
 
-  /** Creates a bucket, or changes the given settings. This and the next three need the role `admin`. */
+  /** Creates a bucket, or changes the given settings. Changing buckets and indexes needs the role `admin`. */
   async putBucket(
     bucket: string,
     settings: T.BucketSettings = {},
-    ...last: Last<T.CallOptions>
+    ...last: OptionsArg<T.CallOptions>
   ): Promise<T.Bucket> {
     const options = check.options(last, check.CALL);
     const json = wire.settingsJson(check.fields(settings, check.BUCKET, "the settings"));
-    const call = manage("PUT", pathOf("/v1/buckets", bucket), json);
-    return wire.bucketOf((await this.#sender.send<object>(call, options)).json);
+    const call = adminCall("PUT", pathOf("/v1/buckets", bucket), json);
+    return wire.parseBucket((await this.#sender.send<object>(call, options)).json);
   }
 
   /** Drops a bucket with all its data. */
-  async dropBucket(bucket: string, ...last: Last<T.CallOptions>): Promise<void> {
+  async dropBucket(bucket: string, ...last: OptionsArg<T.CallOptions>): Promise<void> {
     const options = check.options(last, check.CALL);
-    await this.#sender.send(manage("DELETE", pathOf("/v1/buckets", bucket)), options);
+    await this.#sender.send(adminCall("DELETE", pathOf("/v1/buckets", bucket)), options);
   }
 
   /** Indexes a field of JSON values, such as `/email`. `find` waits for the index, up to its timeout. */
@@ -398,57 +428,57 @@ export class Client {
     bucket: string,
     index: string,
     on: T.IndexSettings,
-    ...last: Last<T.CallOptions>
+    ...last: OptionsArg<T.CallOptions>
   ): Promise<void> {
     const options = check.options(last, check.CALL);
     check.pointer(check.fields(on, check.INDEX, "the index").pointer, "pointer");
     const path = pathOf("/v1/buckets", bucket, "indexes", index);
-    await this.#sender.send(manage("PUT", path, JSON.stringify(on)), options);
+    await this.#sender.send(adminCall("PUT", path, JSON.stringify(on)), options);
   }
 
   /** Drops an index. */
-  async dropIndex(bucket: string, index: string, ...last: Last<T.CallOptions>): Promise<void> {
+  async dropIndex(bucket: string, index: string, ...last: OptionsArg<T.CallOptions>): Promise<void> {
     const options = check.options(last, check.CALL);
-    await this.#sender.send(manage("DELETE", pathOf("/v1/buckets", bucket, "indexes", index)), options);
+    await this.#sender.send(adminCall("DELETE", pathOf("/v1/buckets", bucket, "indexes", index)), options);
   }
 
-  async #read(target: calls.Target, how: T.GetOptions & How): Promise<wire.KeyJson> {
-    return (await this.#sender.send<wire.KeyJson>(calls.read(target, how), how)).json;
+  async #read(target: calls.BucketKey, sendOptions: T.GetOptions & SendOptions): Promise<wire.KeyJson> {
+    return (await this.#sender.send<wire.KeyJson>(calls.read(target, sendOptions), sendOptions)).json;
   }
 
-  async #write(call: Call, how: How): Promise<T.Written> {
-    return wire.writtenOf((await this.#sender.send<wire.WrittenJson>(call, how)).json);
+  async #write(call: Call, sendOptions: SendOptions): Promise<T.Written> {
+    return wire.parseWritten((await this.#sender.send<wire.WrittenJson>(call, sendOptions)).json);
   }
 
-  /** Begins again while other writers are faster. `prepare` runs the caller's code, outside the timeout. */
-  async #readAndWrite<Prepared>(
-    target: calls.Target,
+  /** Read-modify-write, retried on conflicts. `prepare` runs the caller's code, outside the timeout. */
+  async #readModifyWrite<Prepared>(
+    target: calls.BucketKey,
     options: T.GetOptions,
     prepare: (got: T.Got) => Prepared | Promise<Prepared>,
-    write: (prepared: Prepared, got: T.Got, how: How) => Promise<T.Written>,
+    write: (prepared: Prepared, got: T.Got, sendOptions: SendOptions) => Promise<T.Written>,
   ): Promise<T.Written> {
-    const how = { ...options, began: now() };
+    const sendOptions = { ...options, began: now() };
     let left = this.#sender.timeout(options);
     for (let round = 0; ; round++) {
-      const got = wire.gotOf(await this.#read(target, how));
+      const got = wire.parseGot(await this.#read(target, sendOptions));
       const read = now();
       const prepared = await prepare(got);
-      how.began += now() - read;
+      sendOptions.began += now() - read;
       try {
-        return await write(prepared, got, how);
+        return await write(prepared, got, sendOptions);
       } catch (error) {
         const pause = backoff(round);
         left -= now() - read + pause;
-        const isOvertaken = error instanceof ConflictError && error.code === "conflict";
-        if (!isOvertaken || left < this.#sender.timeout(options) / 4) throw error;
+        const isConflict = error instanceof ConflictError && error.code === "conflict";
+        if (!isConflict || left < this.#sender.timeout(options) / 4) throw error;
         await sleep(pause, [options.signal, this.#sender.closed]);
       }
     }
   }
 
-  #items({ bucket, key }: calls.Target, options: T.RangeOptions, adapt: (call: Call) => Call) {
+  #items({ bucket, key }: calls.BucketKey, options: T.RangeOptions, adapt: (call: Call) => Call) {
     const call = adapt(calls.range(pathOf("/items", bucket), { ...options, key }));
-    const convert = (json: wire.KeyJson) => ({ ...wire.itemOf(json), key: bytes(key) });
+    const convert = (json: wire.KeyJson) => ({ ...wire.parseItem(json), key: bytes(key) });
     return new Listing(this.#sender, call, options, convert);
   }
 }

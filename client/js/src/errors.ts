@@ -1,6 +1,6 @@
 // Errors: what went wrong, and whether a write was applied.
 
-interface Details extends ErrorOptions {
+interface ErrorDetails extends ErrorOptions {
   causeCode?: string | undefined;
   /** The problem and the advice, if the message also states an outcome. */
   withoutOutcome?: string;
@@ -8,19 +8,19 @@ interface Details extends ErrorOptions {
 
 const textsWithoutOutcome = new WeakMap<Error, string>();
 
-/** Describes an error without saying whether anything was applied. */
+/** Returns an error's message without its statement of whether the write was applied. */
 export const withoutOutcome = (error: Error) => textsWithoutOutcome.get(error) ?? error.message;
 
 /** The base of all errors of this client. Its message says what happened, and what to do. */
 export class QuorateError extends Error {
-  /** The code of the command line and of HTTP, such as `unknown_bucket`, or one of the client's own. */
+  /** The error code, as in the HTTP API and the CLI (such as `unknown_bucket`), or a client-side code. */
   readonly code: string;
   /** `"no"`: this call certainly changed nothing. Only an {@link UnknownOutcomeError} says `"maybe"`. */
   readonly applied: "no" | "maybe" = "no";
   /** Why a node rejected the call, such as `read_quorum`, where `code` is not specific enough. */
   readonly causeCode?: string | undefined;
 
-  constructor(code: string, message: string, options?: Details) {
+  constructor(code: string, message: string, options?: ErrorDetails) {
     super(message, options);
     this.name = new.target.name;
     this.code = code;
@@ -33,14 +33,14 @@ export class QuorateError extends Error {
 export class UnknownOutcomeError extends QuorateError {
   override readonly applied = "maybe";
   /**
-   * Repeat the call with this as its option `opId`, within 15 minutes, and it is applied once.
-   * Undefined if a repetition cannot help, as after `update`: then read before you write again.
+   * Retry the call with this as its option `opId`, within 15 minutes, and it is applied exactly once.
+   * Undefined if the call cannot be retried safely, as after `update`: then read before you write again.
    */
   readonly opId: string | undefined;
 
   constructor(opId: string | undefined, cause: unknown) {
     const advice = opId ? `retry it with opId "${opId}"` : "read before you write again";
-    // The outcome of the last attempt does not hold for the earlier ones.
+    // Omit the last attempt's "nothing was applied", because an earlier attempt may have been applied.
     const last = cause instanceof Error ? withoutOutcome(cause) : String(cause);
     const options = { cause, causeCode: cause instanceof QuorateError ? cause.causeCode : undefined };
     super("unknown_outcome", `the write may have been applied; ${advice}. Last failure: ${last}`, options);
@@ -51,7 +51,7 @@ export class UnknownOutcomeError extends QuorateError {
 /** No node, or too few replicas, could serve the request in time. Try again later. */
 export class UnavailableError extends QuorateError {}
 
-/** A condition does not hold, or the key refuses the write as it is now. */
+/** A condition failed, or the key's current state does not permit the write. */
 export class ConflictError extends QuorateError {}
 
 /** The token is missing or wrong, its role does not suffice, or the node does not know the host name. */
@@ -60,18 +60,18 @@ export class DeniedError extends QuorateError {}
 /** There is no such bucket or index, or no value to renew. Reading a missing key is no error. */
 export class NotFoundError extends QuorateError {}
 
-/** The request is wrong, and would fail again. */
+/** The request is invalid, and would fail again. */
 export class InvalidError extends QuorateError {}
 
-/** No TLS connection came about, or a node's certificate is not trusted. Nothing was sent. */
+/** The TLS handshake failed, or a node's certificate is not trusted. Nothing was sent. */
 export class TlsError extends QuorateError {}
 
-/** Something answered that is not a node, for example a proxy with a page of HTML. */
+/** The response did not come from a node. For example, a proxy returned an HTML page. */
 export class BadAnswerError extends QuorateError {}
 
 /** A lock was not renewed in time, or somebody has changed its key. Another holder may have it. */
 export class LockLostError extends QuorateError {}
 
-/** Returns the error for a wrong argument. */
+/** Returns the error for an invalid argument. */
 export const invalid = (why: string) =>
   new InvalidError("invalid_argument", `${why}; nothing was applied`, { withoutOutcome: why });

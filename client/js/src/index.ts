@@ -1,4 +1,4 @@
-// The client of Quorate, over HTTP. Everything begins with `Client`.
+// The HTTP client of Quorate. The entry point is `Client`.
 
 /// <reference types="node" preserve="true" />
 

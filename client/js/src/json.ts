@@ -1,8 +1,8 @@
-// JSON that rounds no number, and the merge patch (RFC 7396) between two documents.
+// JSON with lossless numbers, and the merge patch (RFC 7396) between two documents.
 
 import { invalid } from "./errors.js";
 
-/** A number with a fraction or an exponent, which a `number` would round. It is written with its digits. */
+/** A number with a fraction or an exponent that a `number` would round. It is serialised as `digits`. */
 export class Decimal {
   constructor(readonly digits: string) {
     if (typeof digits !== "string" || !/^-?(0|[1-9]\d*)(\.\d+)?(e[+-]?\d+)?$/i.test(digits)) {
@@ -11,7 +11,7 @@ export class Decimal {
     Object.freeze(this);
   }
 
-  /** Arithmetic would round it silently. */
+  /** Always throws, because arithmetic would silently round the number. */
   valueOf(): never {
     throw new TypeError(`${this.digits} does not fit a number; to round it, use Number(decimal.digits)`);
   }
@@ -25,12 +25,12 @@ export class Decimal {
 export type Json = null | boolean | number | bigint | Decimal | string | Json[] | JsonObject;
 export type JsonObject = { [name: string]: Json };
 
-/** Far more than a node takes. It ends a value that contains itself. */
+/** Stops the recursion on a circular value. Far above the nesting depth that a node accepts. */
 const DEPTH_MAX = 100;
 /** An escape, a quote or a number. A pattern for whole strings would overflow the stack on long ones. */
 const TOKEN = /\\.|"|-?\d[\d.eE+-]*/g;
 
-/** Unlike a comparison with `Object.prototype`, this knows the objects of other realms. */
+/** Whether the value is a plain object, even one from another realm with its own `Object.prototype`. */
 export const isPlain = (given: unknown): given is Record<string, unknown> =>
   typeof given === "object" &&
   given !== null &&
@@ -46,7 +46,7 @@ function numberOf(digits: string): number | bigint | Decimal {
 /** Throws `SyntaxError`, as `JSON.parse` does. */
 export function decode(text: string, parse = numberOf): Json {
   const rounded = JSON.parse(text);
-  // Node.js 20 shows a reviver no source text. So the reviver gets each number's position in a list.
+  // Node.js 20 gives revivers no source text, so replace each number with its index in `numbers`.
   const numbers: Json[] = [];
   let isInString = false;
   const indexed = text.replace(TOKEN, (token) => {
@@ -57,20 +57,22 @@ export function decode(text: string, parse = numberOf): Json {
   return JSON.parse(indexed, (_, value) => (typeof value === "number" ? numbers[value] : value));
 }
 
-/** Decodes each number as a `Decimal`, which has its text. */
-export const decodeSpelled = (text: string) => decode(text, (digits) => new Decimal(digits));
+/** Decodes each number as a `Decimal`, which preserves its source text. */
+export const decodeVerbatim = (text: string) => decode(text, (digits) => new Decimal(digits));
 
-/** Returns `edited`, where each number that equals the one at its place in `spelled` has that one's text. */
-export function respell(edited: unknown, spelled: unknown): unknown {
-  if (spelled instanceof Decimal) return Object.is(edited, numberOf(spelled.digits)) ? spelled : edited;
-  if (Array.isArray(edited) && Array.isArray(spelled)) {
-    return edited.map((one, at) => respell(one, spelled[at]));
+/** Returns `edited` with each unchanged number restored to its source text in `verbatim`. */
+export function restoreNumberText(edited: unknown, verbatim: unknown): unknown {
+  if (verbatim instanceof Decimal) return Object.is(edited, numberOf(verbatim.digits)) ? verbatim : edited;
+  if (Array.isArray(edited) && Array.isArray(verbatim)) {
+    return edited.map((one, at) => restoreNumberText(one, verbatim[at]));
   }
-  if (!isPlain(edited) || !isPlain(spelled)) return edited;
-  return Object.fromEntries(Object.entries(edited).map(([name, one]) => [name, respell(one, spelled[name])]));
+  if (!isPlain(edited) || !isPlain(verbatim)) return edited;
+  return Object.fromEntries(
+    Object.entries(edited).map(([name, one]) => [name, restoreNumberText(one, verbatim[name])]),
+  );
 }
 
-/** Refuses what `JSON.stringify` would drop, or turn into a `null`, which removes a field. */
+/** Encodes JSON. Rejects values that `JSON.stringify` would drop or turn into a field-removing `null`. */
 export function encode(value: unknown, path: string[] = []): string {
   if (path.length > DEPTH_MAX) throw invalid(`/${path[0]} is nested too deeply, or contains itself`);
   if (typeof value === "bigint" || value instanceof Decimal) return String(value);
@@ -99,17 +101,17 @@ export const contains = (document: unknown, part: object): boolean =>
 
 /** Returns the patch that names only the fields that differ. */
 export function diff(old: object, edited: object, path: string[] = []): object {
-  // Maps, because a field may have the name `__proto__`.
+  // Use maps instead of objects, because a field may be named `__proto__`.
   const before = new Map(Object.entries(old));
   const patch = new Map<string, unknown>(Object.keys(old).map((name) => [name, null]));
   for (const [name, value] of Object.entries(edited)) {
-    const was = before.get(name);
-    const below = [...path, name];
+    const oldValue = before.get(name);
+    const fieldPath = [...path, name];
     patch.delete(name);
-    if (isPlain(was) && isPlain(value)) {
-      const inner = diff(was, value, below);
+    if (isPlain(oldValue) && isPlain(value)) {
+      const inner = diff(oldValue, value, fieldPath);
       if (Object.keys(inner).length > 0) patch.set(name, inner);
-    } else if (was === undefined || encode(was, below) !== encode(value, below)) {
+    } else if (oldValue === undefined || encode(oldValue, fieldPath) !== encode(value, fieldPath)) {
       patch.set(name, value);
     }
   }

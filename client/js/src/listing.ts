@@ -12,7 +12,7 @@ export interface Page<T> {
   items: T[];
   /** The option `cursor` for the next page. Undefined after the last one. */
   cursor: string | undefined;
-  /** For `waitItems`. Only pages of a collection have it. */
+  /** The `unless` option for `waitItems`. Only pages of a collection have it. */
   tag: string | undefined;
 }
 
@@ -30,23 +30,23 @@ export class Listing<T> implements AsyncIterable<T> {
     this.#options = options;
     this.#read = async (cursor, limit) => {
       const query = { ...call.query, cursor, limit: Math.min(limit, PAGE_MAX) };
-      let answer;
-      do answer = await sender.send<PageJson | undefined>({ ...call, query }, options);
-      while (!answer.json); // A wait has ended without a change.
-      const { json, etag } = answer;
+      let response;
+      do response = await sender.send<PageJson | undefined>({ ...call, query }, options);
+      while (!response.json); // The long poll ended without a change.
+      const { json, etag } = response;
       return { items: json.items.map(convert), cursor: json.cursor ?? undefined, tag: etag };
     };
   }
 
   /** Reads one page, which may be short or empty although more follow. */
   async page(...none: []): Promise<Page<T>> {
-    refuse(none);
+    rejectArguments(none);
     return this.#read(this.#options.cursor, this.#options.limit ?? PAGE_MAX);
   }
 
   /** Reads all results, up to the option `limit`. */
   async toArray(...none: []): Promise<T[]> {
-    refuse(none);
+    rejectArguments(none);
     const all = [];
     for await (const item of this) all.push(item);
     return all;
@@ -67,6 +67,6 @@ export class Listing<T> implements AsyncIterable<T> {
   }
 }
 
-function refuse(surplus: unknown[]): void {
+function rejectArguments(surplus: unknown[]): void {
   if (surplus.length > 0) throw invalid("pass limit and cursor to the call that creates the listing");
 }

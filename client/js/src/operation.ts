@@ -1,10 +1,10 @@
-// One read or write through all its attempts, whether it travels alone or in a batch.
+// The state of one read or write across all its attempts, whether sent alone or in a batch.
 //
-// A write has one operation id for all attempts. Once an attempt may have been applied, no later refusal
-// can turn the result into "not applied", unless the node calls it definite.
+// All attempts of a write share one operation id. Once an attempt may have been applied, a later rejection
+// cannot turn the result into "not applied", unless the node marks the rejection as definite.
 
 import { UnknownOutcomeError } from "./errors.js";
-import { dateOf, type Ids } from "./ids.js";
+import { timestampOf, type OpIdAllocator } from "./op-ids.js";
 import type { Node } from "./nodes.js";
 import type { Failure } from "./retry.js";
 import type { Query } from "./wire.js";
@@ -13,95 +13,96 @@ export interface Call {
   /** Any method but GET is a write. */
   method: "GET" | "PUT" | "POST" | "DELETE";
   path: string;
-  /** A field of the answer, so that a proxy's 200 cannot pass for it. Without one, the answer is 204. */
+  /** A field that the response must have, to detect a proxy's own 200. If unset, status 204 is expected. */
   expect?: string;
   query?: Query;
   headers?: Record<string, string | undefined>;
   body?: Uint8Array<ArrayBuffer>;
-  /** How long the node may wait for a change, beyond the timeout. */
-  waits?: number;
+  /** How long the node may wait for a change, in addition to the timeout. */
+  waitMs?: number;
   /** The id of an earlier call, which this one repeats. */
   opId?: string;
-  /** The write follows a read. The caller could not send it again, so its error names no operation id. */
+  /** Set if the write depends on a read. The caller cannot resend it, so errors omit the operation id. */
   unrepeatable?: boolean;
-  /** When the value expires, by the cluster's time. It replaces `ttl`. */
+  /** When the value expires, in Unix milliseconds of cluster time. Overrides `ttl`. */
   expiresAt?: number;
   /** Called when the write leaves the queue and gets its id. */
-  onDated?: () => void;
+  onIdAssigned?: () => void;
 }
 
-export interface Answer<Json = unknown> {
+export interface NodeResponse<Json = unknown> {
   /** Undefined only for the statuses 204 and 304. */
   json: Json;
   text: string;
   etag?: string;
-  /** Nodes have made several attempts of the write. */
+  /** Whether the cluster itself retried the write. */
   resent: boolean;
 }
 
-export type Outcome<Json = unknown> = (Answer<Json> & { node: Node }) | { error: unknown };
+export type CallOutcome<Json = unknown> = (NodeResponse<Json> & { node: Node }) | { error: unknown };
 
 export class Operation {
-  outcome: Outcome | undefined;
+  outcome: CallOutcome | undefined;
   opId: string | undefined;
-  /** What is left until `expiresAt`. All attempts with one id send the same. */
+  /** The milliseconds until `expiresAt`. Fixed for all attempts with the same operation id. */
   ttl: number | undefined;
-  /** Some attempt may have been applied. */
-  doubt: boolean;
+  /** Whether any attempt may have been applied. */
+  maybeApplied: boolean;
   /** The last failure at each address. */
   readonly failures = new Map<string, Failure>();
-  /** The failures that are retried only a few times. */
-  few = 0;
-  readonly #makesId: boolean;
+  /** The number of failures that permit only a limited number of retries. */
+  limitedFailures = 0;
+  readonly #allocatesId: boolean;
 
   constructor(readonly call: Call) {
     this.opId = call.opId;
-    this.doubt = call.opId !== undefined;
-    this.#makesId = call.expect === "op_id" && call.opId === undefined;
+    this.maybeApplied = call.opId !== undefined;
+    this.#allocatesId = call.expect === "op_id" && call.opId === undefined;
   }
 
   get needsId(): boolean {
-    return this.#makesId && this.opId === undefined;
+    return this.#allocatesId && this.opId === undefined;
   }
 
-  /** Without this mark, a node takes an id with a recent date for a first attempt. */
-  get retryMark(): true | undefined {
-    return (this.doubt && this.opId !== undefined) || undefined;
+  /** The `retry` parameter. Without it, a node treats a recently created id as a first attempt. */
+  get retryFlag(): true | undefined {
+    return (this.maybeApplied && this.opId !== undefined) || undefined;
   }
 
-  date(ids: Ids): void {
+  assignId(opIds: OpIdAllocator): void {
     if (!this.needsId) return;
-    this.opId = ids.begin();
-    const { expiresAt, onDated } = this.call;
-    // A ttl of zero would mean "for ever".
-    if (expiresAt !== undefined) this.ttl = Math.max(expiresAt - (dateOf(this.opId) || Date.now()), 1);
-    onDated?.();
+    this.opId = opIds.allocate();
+    const { expiresAt, onIdAssigned } = this.call;
+    // Use at least 1 ms, because a TTL of zero means no expiry.
+    if (expiresAt !== undefined) this.ttl = Math.max(expiresAt - (timestampOf(this.opId) || Date.now()), 1);
+    onIdAssigned?.();
   }
 
-  /** Takes the result of an attempt. Sets `outcome` if no other attempt can change it. */
-  record(result: Answer | Failure, node: Node, ids: Ids): void {
+  /** Records the result of an attempt. Sets `outcome` if no further attempt can change it. */
+  record(result: NodeResponse | Failure, node: Node, opIds: OpIdAllocator): void {
     const isSettled = "error" in result ? /^(conflict|not_found)$/.test(result.error.code) : !result.resent;
-    if (this.#makesId && this.opId && !this.doubt && isSettled) ids.end(this.opId);
+    if (this.#allocatesId && this.opId && !this.maybeApplied && isSettled) opIds.release(this.opId);
     if (!("error" in result)) {
       this.outcome = { ...result, node };
       return;
     }
     this.failures.set(node.url, result);
-    this.doubt = (this.doubt || (this.call.method !== "GET" && result.doubt)) && !result.definite;
-    // While nothing can have been applied, the write may take an id with a better date.
-    const mayRedate = this.#makesId && !this.doubt;
-    const isEarly = mayRedate && result.limit === "future_date";
-    if (isEarly || (mayRedate && this.opId && dateOf(this.opId) === 0)) this.opId = undefined;
-    // Feeds and waiters outlast a missing quorum until their timeout.
-    if (isEarly || (result.retry === "few" && this.call.waits === undefined)) this.few++;
-    if (isEarly || result.retry !== "never") return;
-    // The key has forgotten the id, so that no repetition can learn the outcome.
-    if (result.doubt) this.opId = undefined;
+    this.maybeApplied =
+      (this.maybeApplied || (this.call.method !== "GET" && result.maybeApplied)) && !result.definite;
+    // If no attempt can have been applied, an id with a future or missing timestamp may be replaced.
+    const mayReplaceId = this.#allocatesId && !this.maybeApplied;
+    const isFutureId = mayReplaceId && result.limit === "future_date";
+    if (isFutureId || (mayReplaceId && this.opId && timestampOf(this.opId) === 0)) this.opId = undefined;
+    // Feeds and waiters keep retrying through a loss of quorum, until their timeout.
+    if (isFutureId || (result.retry === "few" && this.call.waitMs === undefined)) this.limitedFailures++;
+    if (isFutureId || result.retry !== "never") return;
+    // The key no longer remembers the operation id, so no retry can determine the outcome.
+    if (result.maybeApplied) this.opId = undefined;
     this.fail(result.error);
   }
 
   fail(error: unknown): void {
     const opId = this.call.unrepeatable ? undefined : this.opId;
-    this.outcome ??= { error: this.doubt ? new UnknownOutcomeError(opId, error) : error };
+    this.outcome ??= { error: this.maybeApplied ? new UnknownOutcomeError(opId, error) : error };
   }
 }

@@ -1,28 +1,28 @@
-// Backpressure: bounds the requests in flight, and queues the others in their order.
+// Backpressure: limits the requests in flight, and queues the others in FIFO order.
 //
-// A request keeps its place between its attempts, so a failing cluster is not sent the whole queue.
+// A request keeps its permits between attempts, so a failing cluster does not receive the whole queue.
 
 import { UnavailableError } from "./errors.js";
 import { now, type Signals, waitFor } from "./time.js";
 
-export interface Ticket {
+export interface PermitRequest {
   began: number;
   timeout: number;
-  /** The caller has chosen the timeout. Otherwise, it begins anew whenever the queue moves. */
-  isFixed: boolean;
-  /** The places to take. A batch takes several, because it is more work for a node. */
-  places: number;
-  /** The write of a call that has queued for its read already. It goes to the front. */
+  /** Whether the caller set the timeout. The default timeout restarts whenever the queue advances. */
+  isExplicit: boolean;
+  /** The number of permits to acquire. A batch needs several, because it is more work for a node. */
+  permits: number;
+  /** Set for a write whose preceding read has already queued. It goes to the front of the queue. */
   isFollowUp: boolean;
 }
 
-/** A link of a circular list, which an aborted call leaves in constant time. */
+/** An entry of a circular linked list, so that an aborted call is removed in constant time. */
 class Waiter {
   previous: Waiter = this;
   next: Waiter = this;
 
   constructor(
-    readonly places: number,
+    readonly permits: number,
     readonly admit: () => void,
   ) {}
 
@@ -39,56 +39,56 @@ class Waiter {
   }
 }
 
-export class Pool {
+export class PermitPool {
   readonly #queue = new Waiter(0, () => {});
   #free: number;
-  #movedAt = -Infinity;
-  /** The time that the slowest of the recent answers took. */
+  #progressAt = -Infinity;
+  /** The highest recent response time, in milliseconds. */
   latency = 0;
 
   constructor(size: number) {
     this.#free = size;
   }
 
-  /** Takes places, and returns the request's deadline. If it throws, it has taken none. */
-  async enter(ticket: Ticket, signals: Signals): Promise<number> {
-    const { began, timeout, isFixed, places } = ticket;
-    const deadline = () => (isFixed ? began : Math.max(began, this.#movedAt)) + timeout;
-    const isFree = this.#free >= places && this.#queue.next === this.#queue;
-    if (isFree) this.#free -= places;
-    else if (!(await this.#wait(ticket, deadline, signals))) throw expired();
-    // A write that the deadline interrupts would turn "not applied" into "unknown". The bound lets fresh
-    // calls through, so that the latency is measured again.
+  /** Acquires permits, and returns the request's deadline. Holds no permits if it throws. */
+  async acquire(request: PermitRequest, signals: Signals): Promise<number> {
+    const { began, timeout, isExplicit, permits } = request;
+    const deadline = () => (isExplicit ? began : Math.max(began, this.#progressAt)) + timeout;
+    const isFree = this.#free >= permits && this.#queue.next === this.#queue;
+    if (isFree) this.#free -= permits;
+    else if (!(await this.#wait(request, deadline, signals))) throw queueTimeoutError();
+    // Fail if too little time remains: a write that times out in flight has an unknown outcome. The cap still
+    // admits new calls, so that the latency is measured again.
     const needed = Math.min(timeout / 10 + 3 * this.latency, timeout * (isFree ? 0.5 : 0.8));
     if (deadline() - now() >= needed) return deadline();
-    this.leave(places);
-    throw expired();
+    this.release(permits);
+    throw queueTimeoutError();
   }
 
-  leave(places: number): void {
-    this.#free += places;
-    while (this.#queue.next !== this.#queue && this.#queue.next.places <= this.#free) {
-      this.#free -= this.#queue.next.places;
+  release(permits: number): void {
+    this.#free += permits;
+    while (this.#queue.next !== this.#queue && this.#queue.next.permits <= this.#free) {
+      this.#free -= this.#queue.next.permits;
       this.#queue.next.admit();
     }
   }
 
-  /** Records a final answer. Only these move the queue, so a dead cluster fails all calls in one timeout. */
-  answered(latency: number): void {
-    this.#movedAt = now();
+  /** Records a final response. Failures do not count, so queued calls time out if the cluster is down. */
+  recordResponse(latency: number): void {
+    this.#progressAt = now();
     this.latency = Math.max(latency, this.latency * 0.98);
   }
 
-  #wait({ places, isFollowUp }: Ticket, deadline: () => number, signals: Signals) {
+  #wait({ permits, isFollowUp }: PermitRequest, deadline: () => number, signals: Signals) {
     return waitFor<true>(deadline, signals, (report) => {
-      const waiter = new Waiter(places, () => report(true));
+      const waiter = new Waiter(permits, () => report(true));
       waiter.insertAfter(isFollowUp ? this.#queue : this.#queue.previous);
       return () => waiter.remove();
     });
   }
 }
 
-function expired(): UnavailableError {
+function queueTimeoutError(): UnavailableError {
   const advice = "check that the nodes respond, make fewer calls at once, or allow more time";
   const problem = "the call timed out in the client's queue";
   const message = `${problem}, and was not applied; ${advice}`;

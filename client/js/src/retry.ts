@@ -1,21 +1,21 @@
-// Judges a failed attempt: whether it may have been applied, and whether another one is worth its load.
+// Classifies a failed attempt: whether it may have been applied, and whether to retry it.
 
 import * as errors from "./errors.js";
 import { BadAnswerError, QuorateError, TlsError, UnavailableError } from "./errors.js";
-import { type Reply, rootsOf } from "./transport.js";
+import { type Reply, rootCauses } from "./transport.js";
 import { parse } from "./wire.js";
 
 export interface Failure {
   error: QuorateError;
   /** The attempt may have been applied. */
-  doubt: boolean;
+  maybeApplied: boolean;
   /** No attempt was applied, and none will be. */
   definite?: boolean;
-  /** The name of the limit that the node has met. */
+  /** The name of the resource limit that the node reached. */
   limit?: string;
-  /** Where another attempt may succeed: nowhere, on other nodes, on few attempts, or at any time. */
+  /** The retry policy: never, only on other nodes, a few times, or until the deadline. */
   retry: "never" | "elsewhere" | "few" | "always";
-  /** For so many milliseconds, the node wants no requests. */
+  /** The node's `Retry-After`, in milliseconds. */
   retryAfter?: number;
 }
 
@@ -50,16 +50,17 @@ const CODES = new Map<string, [typeof QuorateError, Failure["retry"]]>([
   ["wrong_site", [errors.InvalidError, "elsewhere"]],
 ]);
 /** Codes of failures in the handshake. Other failures of TLS may come after the request was sent. */
-const HANDSHAKE = /CERT|^UNABLE_TO_|^INVALID_(CA|PURPOSE)$|WRONG_VERSION_NUMBER|PACKET_LENGTH_TOO_LONG/;
+const HANDSHAKE_ERRORS =
+  /CERT|^UNABLE_TO_|^INVALID_(CA|PURPOSE)$|WRONG_VERSION_NUMBER|PACKET_LENGTH_TOO_LONG/;
 const RETRY_AFTER_MAX = 60_000;
 
-/** Returns a random pause below a limit that doubles (full jitter), which spreads many clients best. */
+/** Returns a delay in milliseconds: exponential backoff with full jitter, to spread out many clients. */
 export const backoff = (round: number) => Math.random() * Math.min(10 * 2 ** round, 1_000);
 
-const TOKENS_PER_ANSWER = 0.2;
+const TOKENS_PER_RESPONSE = 0.2;
 const TOKENS_PER_SECOND = 10;
 
-/** A token bucket. Each retry takes a token; answers and time refill it. */
+/** A token bucket. Each retry takes a token; responses and time refill it. */
 export class RetryBudget {
   readonly #capacity: number;
   #tokens: number;
@@ -69,14 +70,14 @@ export class RetryBudget {
     this.#capacity = this.#tokens = capacity;
   }
 
-  earn(): void {
-    this.#tokens += TOKENS_PER_ANSWER;
+  deposit(): void {
+    this.#tokens += TOKENS_PER_RESPONSE;
   }
 
-  spend(): boolean {
-    const passed = performance.now() - this.#filledAt;
-    this.#filledAt += passed;
-    this.#tokens = Math.min(this.#tokens + (passed / 1_000) * TOKENS_PER_SECOND, this.#capacity);
+  withdraw(): boolean {
+    const elapsed = performance.now() - this.#filledAt;
+    this.#filledAt += elapsed;
+    this.#tokens = Math.min(this.#tokens + (elapsed / 1_000) * TOKENS_PER_SECOND, this.#capacity);
     if (this.#tokens < 1) return false;
     this.#tokens--;
     return true;
@@ -86,31 +87,37 @@ export class RetryBudget {
 /** Compatibility with release 0.4.0, which sends no `problem`. No other code may interpret a message. */
 const problemOf04 = (message: string) => String(message).replace(/(;|, and) nothing was applied/g, "");
 
-/** Judges the error of a node. Undefined if it is none. */
-export function failureOf(json: ErrorJson | undefined): Failure | undefined {
+/** Classifies a node's JSON error. Returns undefined if it has no known error code. */
+export function classifyError(json: ErrorJson | undefined): Failure | undefined {
   const known = json && CODES.get(json.code);
   if (!known) return undefined;
   const { code, message, limit, definite, cause: causeCode, problem = problemOf04(message), advice } = json;
-  const [Kind, retry] = known;
-  const doubt = code === "unknown_outcome";
+  const [ErrorClass, retry] = known;
+  const maybeApplied = code === "unknown_outcome";
   const withoutOutcome = advice ? `${problem}. ${advice}` : problem;
-  const error = new Kind(doubt ? "unavailable" : code, message, { causeCode, withoutOutcome });
-  return { error, doubt, definite, limit, retry: doubt && limit !== undefined ? "never" : retry };
+  const error = new ErrorClass(maybeApplied ? "unavailable" : code, message, { causeCode, withoutOutcome });
+  return {
+    error,
+    maybeApplied,
+    definite,
+    limit,
+    retry: maybeApplied && limit !== undefined ? "never" : retry,
+  };
 }
 
-/** Judges a reply that is not the expected answer. */
-export function refusal(reply: Reply): Failure {
+/** Classifies an HTTP reply that is not the expected response. */
+export function classifyReply(reply: Reply): Failure {
   const { status, text } = reply;
   const retryAfter = retryAfterOf(reply.header("retry-after") ?? "");
-  const failure = status >= 400 ? failureOf(parse(text)?.error) : undefined;
-  // Other refusals concern one key or index, and must not stop all calls to the node.
+  const failure = status >= 400 ? classifyError(parse(text)?.error) : undefined;
+  // Honour `Retry-After` only for overload. Other rejections concern one key or index, not the node.
   if (failure) return failure.error.code === "overloaded" ? { ...failure, retryAfter } : failure;
-  const said = `status ${status} with ${JSON.stringify(text.slice(0, 80))} is not a Quorate response`;
-  const error = new BadAnswerError("bad_answer", `${said}; check the address, and any proxy on the way`);
-  // With 4xx, a proxy has refused the request. Whatever else it says, it may have passed the request on.
-  const doubt = status < 400 || status >= 500;
-  const mayPass = status >= 500 || status === 408 || status === 429;
-  return { error, doubt, retryAfter, retry: mayPass ? "always" : "elsewhere" };
+  const problem = `status ${status} with ${JSON.stringify(text.slice(0, 80))} is not a Quorate response`;
+  const error = new BadAnswerError("bad_answer", `${problem}; check the address, and any proxy on the way`);
+  // A 4xx status means that the proxy rejected the request. Otherwise, it may have forwarded it.
+  const maybeApplied = status < 400 || status >= 500;
+  const isTransient = status >= 500 || status === 408 || status === 429;
+  return { error, maybeApplied, retryAfter, retry: isTransient ? "always" : "elsewhere" };
 }
 
 function retryAfterOf(header: string): number | undefined {
@@ -118,27 +125,27 @@ function retryAfterOf(header: string): number | undefined {
   return ms > 0 ? Math.min(ms, RETRY_AFTER_MAX) : undefined;
 }
 
-/** Judges an exception of the transport. */
-export function broken(thrown: unknown, { mayBeSent }: { mayBeSent: boolean }): Failure {
-  const causes = rootsOf(thrown);
+/** Classifies an exception from the transport. */
+export function classifyException(thrown: unknown, { mayBeSent }: { mayBeSent: boolean }): Failure {
+  const causes = rootCauses(thrown);
   const why = causes.map((cause) => String(cause?.message).trim()).join(", ");
-  if (causes.every((cause) => HANDSHAKE.test(cause?.code ?? "") || /wrong version number/.test(why))) {
+  if (causes.every((cause) => HANDSHAKE_ERRORS.test(cause?.code ?? "") || /wrong version number/.test(why))) {
     const advice = "pass the cluster's CA as the option ca, and use a host in the node's certificate";
     const error = new TlsError("tls", `TLS failed (${why}); ${advice}`, { cause: thrown });
-    return { error, doubt: false, retry: "elsewhere" };
+    return { error, maybeApplied: false, retry: "elsewhere" };
   }
   const text = causes.some((cause) => cause?.syscall === "getaddrinfo") ? `DNS lookup failed (${why})` : why;
   const error = new UnavailableError("unreachable", text, { cause: thrown });
-  return { error, doubt: mayBeSent, retry: "always" };
+  return { error, maybeApplied: mayBeSent, retry: "always" };
 }
 
-export const silence = (ms: number) => new Error(`no response in ${Math.round(ms)} ms`);
+export const noResponseError = (ms: number) => new Error(`no response in ${Math.round(ms)} ms`);
 
-/** Returns one error with the last failure of each node. Its kind is that of the most telling one. */
-export function summary(failures: Map<string, Failure>): QuorateError {
+/** Combines the last failure of each node into one error, with the class of the most informative one. */
+export function combineFailures(failures: Map<string, Failure>): QuorateError {
   const all = [...failures.values()].map((failure) => failure.error);
-  const ours = all.filter((error) => error.code !== "wrong_site");
-  const reached = ours.length > 0 ? ours.filter((error) => error.code !== "unreachable") : all;
+  const inSite = all.filter((error) => error.code !== "wrong_site");
+  const reached = inSite.length > 0 ? inSite.filter((error) => error.code !== "unreachable") : all;
   const cause = reached.find((error) => error.constructor === UnavailableError) ?? reached[0];
   const list = (text: (error: Error) => string) =>
     [...failures].map(([url, failure]) => `\n  ${url}: ${text(failure.error)}`).join("");
@@ -148,7 +155,7 @@ export function summary(failures: Map<string, Failure>): QuorateError {
   const message = title + list((error) => error.message);
   const withoutOutcome = title + list(errors.withoutOutcome);
   if (!cause) return new UnavailableError("unavailable", message, { cause: all[0], withoutOutcome });
-  const Kind = cause.constructor as typeof QuorateError;
+  const ErrorClass = cause.constructor as typeof QuorateError;
   const code = cause.code === "wrong_site" ? "invalid_argument" : cause.code;
-  return new Kind(code, message, { cause, causeCode: cause.causeCode, withoutOutcome });
+  return new ErrorClass(code, message, { cause, causeCode: cause.causeCode, withoutOutcome });
 }

@@ -1,5 +1,5 @@
-// The transport of Node.js. Unlike `fetch`, it takes a CA, owns its sockets, and knows whether a request
-// can have left. Idle sockets do not keep the process alive. No other module imports from Node.js.
+// The Node.js transport. Unlike `fetch`, it accepts a CA, owns its sockets, and knows whether a request may
+// have been sent. Idle sockets do not keep the process alive. No other module imports from Node.js.
 
 import dns, { type LookupAddress } from "node:dns";
 import * as http from "node:http";
@@ -10,16 +10,16 @@ import type { Exchange, HttpRequest, Reply, Transport } from "./transport.js";
 
 /** Closes idle connections before a proxy does. */
 const IDLE_TIMEOUT = 4_000;
-/** After so many milliseconds without a request, the event loop may have been blocked. */
-const QUIET = 100;
-/** A lookup may take so many milliseconds before the remembered addresses are used. */
-const DNS_HEAD_START = 50;
+/** After this long without a request, the event loop may have been blocked and missed closed sockets. */
+const RECHECK_SOCKETS_MS = 100;
+/** How long to wait for a lookup before falling back to the cached addresses. */
+const DNS_WAIT_MS = 50;
 
-/** Remembers the addresses of host names for the times when DNS is slow or down. */
+/** Caches the addresses of host names, as a fallback when DNS is slow or down. */
 class Resolver {
-  readonly #known = new Map<string, LookupAddress[]>();
-  /** One for each name, because a lookup occupies one of the few threads of Node.js. */
-  readonly #running = new Map<string, Promise<LookupAddress[]>>();
+  readonly #cache = new Map<string, LookupAddress[]>();
+  /** At most one lookup per name, because each occupies a thread of Node.js's small pool. */
+  readonly #lookups = new Map<string, Promise<LookupAddress[]>>();
 
   readonly lookup: LookupFunction = (host, { all, hints }, report) => {
     this.#resolve(host, hints).then(
@@ -28,33 +28,34 @@ class Resolver {
     );
   };
 
-  isAwaited(host: string): boolean {
-    return this.#running.has(host) && !this.#known.has(host);
+  isUnresolved(host: string): boolean {
+    return this.#lookups.has(host) && !this.#cache.has(host);
   }
 
   #resolve(host: string, hints: number | undefined): Promise<LookupAddress[]> {
-    const fresh = this.#running.get(host) ?? this.#ask(host, hints).finally(() => this.#running.delete(host));
-    this.#running.set(host, fresh);
-    const known = this.#known.get(host);
-    return known ? Promise.race([fresh.catch(() => known), sleep(DNS_HEAD_START, known)]) : fresh;
+    const fresh =
+      this.#lookups.get(host) ?? this.#query(host, hints).finally(() => this.#lookups.delete(host));
+    this.#lookups.set(host, fresh);
+    const cached = this.#cache.get(host);
+    return cached ? Promise.race([fresh.catch(() => cached), sleep(DNS_WAIT_MS, cached)]) : fresh;
   }
 
-  async #ask(host: string, hints: number | undefined): Promise<LookupAddress[]> {
+  async #query(host: string, hints: number | undefined): Promise<LookupAddress[]> {
     const found = await new Promise<LookupAddress[]>((resolve, reject) => {
       dns.lookup(host, { all: true, hints }, (error, found) => (error ? reject(error) : resolve(found)));
     });
-    this.#known.set(host, found);
+    this.#cache.set(host, found);
     return found;
   }
 }
 
-export function overSockets(ca: string | undefined, maxConnections: number): Transport {
+export function socketTransport(ca: string | undefined, maxConnections: number): Transport {
   const resolver = new Resolver();
   const maxFreeSockets = Math.max(maxConnections, 256);
   const options = { keepAlive: true, timeout: IDLE_TIMEOUT, maxFreeSockets, lookup: resolver.lookup };
   const plain = new http.Agent(options);
   const secure = new https.Agent({ ...options, ca });
-  for (const agent of [plain, secure]) agent.on("free", (socket: Socket) => socket.on("data", drop));
+  for (const agent of [plain, secure]) agent.on("free", (socket: Socket) => socket.on("data", closeIdle));
   let lastSent = 0;
 
   const send = ({ url, method, headers, body }: HttpRequest): Exchange => {
@@ -63,8 +64,8 @@ export function overSockets(ca: string | undefined, maxConnections: number): Tra
     let isConnected = false;
     let isOver = false;
     const receive = async (): Promise<Reply> => {
-      if (performance.now() - lastSent > QUIET) {
-        // The loop polls between two turns, and drops the sockets that the peer has closed meanwhile.
+      if (performance.now() - lastSent > RECHECK_SOCKETS_MS) {
+        // Yield twice, so that the event loop polls for I/O and drops sockets that the peer has closed.
         await nextTurn();
         await nextTurn();
         if (isOver) throw new Error("cancelled");
@@ -73,12 +74,12 @@ export function overSockets(ca: string | undefined, maxConnections: number): Tra
       const agent = isSecure ? secure : plain;
       const sent = (request = (isSecure ? https : http).request(url, { method, headers, agent }));
       sent.on("socket", (socket) => {
-        socket.off("data", drop);
+        socket.off("data", closeIdle);
         if (sent.reusedSocket) isConnected = true;
         else socket.once(isSecure ? "secureConnect" : "connect", () => (isConnected = true));
       });
-      const reply = await replyTo(sent.end(body));
-      // A proxy may refuse a body without reading it. Then the socket is of no more use.
+      const reply = await readReply(sent.end(body));
+      // A proxy may reject a body without reading it. The socket cannot be reused then.
       isOver = sent.writableFinished;
       return reply;
     };
@@ -88,16 +89,16 @@ export function overSockets(ca: string | undefined, maxConnections: number): Tra
     };
     return { reply: receive(), mayBeSent: () => isConnected, cancel };
   };
-  const awaitsDns = (url: string) => resolver.isAwaited(new URL(url).hostname);
+  const awaitsDns = (url: string) => resolver.isUnresolved(new URL(url).hostname);
   return { send, awaitsDns, close: () => [plain, secure].forEach((agent) => agent.destroy()) };
 }
 
-/** Data on an idle socket answers no request: the peer is about to close it. */
-function drop(this: Socket): void {
+/** Closes an idle socket that receives data, which means that the peer is about to close it. */
+function closeIdle(this: Socket): void {
   this.destroy();
 }
 
-function replyTo(request: http.ClientRequest): Promise<Reply> {
+function readReply(request: http.ClientRequest): Promise<Reply> {
   return new Promise((resolve, reject) => {
     request.on("error", reject).on("response", (response) => {
       const header = (name: string) => response.headers[name]?.toString();

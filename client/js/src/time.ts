@@ -1,31 +1,31 @@
-// Waiting: for a time, a signal, or a result. Each wait removes its timer and its listeners when it ends.
+// Waits for a deadline, an abort signal or a result. Each wait removes its timer and listeners when it ends.
 //
-// Timeouts run on a clock that stands still while the event loop is blocked. An answer may lie in the socket
-// meanwhile, so that time says nothing about a node. Leases use `performance.now`, which never stands still.
+// Timeouts use a clock that pauses while the event loop is blocked, because a response may already be waiting
+// in the socket. Leases use `performance.now`, which never pauses.
 
-/** Any of these ends a wait with its reason. */
+/** Aborting any of these signals rejects the wait with that signal's reason. */
 export type Signals = readonly (AbortSignal | undefined)[];
 
-/** While anything waits, the clock is read so often. */
-const TICK = 50;
+/** The interval at which the clock is sampled while any wait is pending. */
+const TICK_MS = 50;
 /** A longer gap between two readings means that the event loop was blocked. */
-const GAP_MAX = 150;
+const GAP_MAX_MS = 150;
 
 let elapsed = 0;
 let lastRead = 0;
 let tickedAt = 0;
-let waits = 0;
+let pendingWaits = 0;
 let ticker: ReturnType<typeof setInterval> | undefined;
 
-/** Returns the milliseconds in which the event loop has run. */
+/** Returns the elapsed milliseconds, excluding time in which the event loop was blocked. */
 export function now(): number {
   const gap = performance.now() - lastRead;
   lastRead += gap;
-  // A browser slows the timers of a hidden page, although its loop runs.
+  // Browsers throttle timers on hidden pages, so a gap there does not mean a blocked event loop.
   const isHidden = (globalThis as { document?: Document }).document?.hidden;
-  elapsed += gap > GAP_MAX && !isHidden ? TICK : gap;
-  // Code that starts thousands of calls blocks the loop too, although each call reads the clock.
-  if (waits > 0 && !isHidden) elapsed = Math.min(elapsed, tickedAt + GAP_MAX);
+  elapsed += gap > GAP_MAX_MS && !isHidden ? TICK_MS : gap;
+  // Starting thousands of calls blocks the loop without leaving gaps, so cap the time since the last tick.
+  if (pendingWaits > 0 && !isHidden) elapsed = Math.min(elapsed, tickedAt + GAP_MAX_MS);
   else tickedAt = elapsed;
   return elapsed;
 }
@@ -46,7 +46,7 @@ export function waitFor<Result>(
       if (isOver) return;
       isOver = true;
       clearTimeout(timer);
-      if (--waits === 0) clearInterval(ticker);
+      if (--pendingWaits === 0) clearInterval(ticker);
       for (const remove of listeners) remove?.();
       cleanUp?.();
       settle();
@@ -59,19 +59,19 @@ export function waitFor<Result>(
     const cleanUp = begin((result) => end(() => resolve(result)));
     const listeners = signals.map((one) => one && onAbort(one, () => end(() => reject(one.reason))));
     let timer = setTimeout(expire, Math.max(Math.ceil(deadline() - now()), 0));
-    if (waits++ === 0) ticker = setInterval(() => (tickedAt = now()), TICK);
-    // `begin` may run the caller's own `fetch`, which may abort.
+    if (pendingWaits++ === 0) ticker = setInterval(() => (tickedAt = now()), TICK_MS);
+    // `begin` may run the caller's custom `fetch`, which may have aborted a signal.
     for (const one of signals) if (one?.aborted) end(() => reject(one.reason));
   });
 }
 
 /** Returns a fixed deadline for `waitFor`. */
-export function within(ms: number): () => number {
+export function deadlineIn(ms: number): () => number {
   const deadline = now() + ms;
   return () => deadline;
 }
 
-export const sleep = (ms: number, signals: Signals) => waitFor<void>(within(ms), signals, () => {});
+export const sleep = (ms: number, signals: Signals) => waitFor<void>(deadlineIn(ms), signals, () => {});
 
 export function throwIfAborted(signals: Signals): void {
   for (const signal of signals) signal?.throwIfAborted();
@@ -94,17 +94,17 @@ export function onAbort(signal: AbortSignal, handler: () => void): () => void {
   };
 }
 
-/** Work that concurrent callers share. It is cancelled when the last of them has left. */
+/** Shares one execution among concurrent callers. It is cancelled when the last caller stops waiting. */
 export class SingleFlight<Result> {
   #flight: { callers: Set<(result?: Result) => void>; cancel: AbortController } | undefined;
 
   /** Joins the work in progress, or begins it. Returns undefined after `ms`, or if the work throws. */
   join(ms: number, signals: Signals, work: (signal: AbortSignal) => Promise<Result>) {
-    return waitFor<Result | undefined>(within(ms), signals, (report) => {
+    return waitFor<Result | undefined>(deadlineIn(ms), signals, (report) => {
       const { callers, cancel } = (this.#flight ??= { callers: new Set(), cancel: new AbortController() });
       if (callers.add(report).size === 1) {
-        const land = (result?: Result) => callers.forEach((caller) => caller(result));
-        work(cancel.signal).then(land, () => land());
+        const notifyAll = (result?: Result) => callers.forEach((caller) => caller(result));
+        work(cancel.signal).then(notifyAll, () => notifyAll());
       }
       return () => {
         callers.delete(report);

@@ -19,7 +19,7 @@ export interface Reply {
 
 export interface Exchange {
   reply: Promise<Reply>;
-  /** False only if no byte of the request can have left. */
+  /** False only if it is certain that no byte of the request was sent. */
   mayBeSent(): boolean;
   /** Closes the connection, unless the reply is complete. */
   cancel(): void;
@@ -32,20 +32,20 @@ export interface Transport {
   close(): void;
 }
 
-export function overFetch(custom: ClientOptions["fetch"]): Transport {
+export function fetchTransport(custom: ClientOptions["fetch"]): Transport {
   const send = ({ url, ...request }: HttpRequest): Exchange => {
     const controller = new AbortController();
     const { signal } = controller;
     let mayBeSent = true;
     const receive = async (): Promise<Reply> => {
       try {
-        // A browser's cache would hold a read back until an earlier one of the same URL has ended.
+        // Bypass the browser's cache, which would serialise concurrent reads of the same URL.
         const init: RequestInit = { ...request, signal, redirect: "manual", cache: "no-store" };
         const response = await (custom ?? fetch)(url, init);
         const header = (name: string) => response.headers.get(name) ?? undefined;
         return { status: response.status, header, text: await response.text() };
       } catch (error) {
-        mayBeSent = !rootsOf(error).every(isOfConnect);
+        mayBeSent = !rootCauses(error).every(isConnectError);
         throw error;
       }
     };
@@ -54,7 +54,7 @@ export function overFetch(custom: ClientOptions["fetch"]): Transport {
   return { send, close() {} };
 }
 
-function isOfConnect(cause: NodeJS.ErrnoException): boolean {
+function isConnectError(cause: NodeJS.ErrnoException): boolean {
   return (
     ["connect", "getaddrinfo"].includes(cause?.syscall ?? "") ||
     cause?.code === "UND_ERR_CONNECT_TIMEOUT" ||
@@ -63,7 +63,7 @@ function isOfConnect(cause: NodeJS.ErrnoException): boolean {
 }
 
 /** Returns the innermost causes. A host with several addresses has one for each. */
-export function rootsOf(error: unknown): NodeJS.ErrnoException[] {
-  if (error instanceof AggregateError && error.errors.length > 0) return error.errors.flatMap(rootsOf);
-  return error instanceof Error && error.cause ? rootsOf(error.cause) : [error as NodeJS.ErrnoException];
+export function rootCauses(error: unknown): NodeJS.ErrnoException[] {
+  if (error instanceof AggregateError && error.errors.length > 0) return error.errors.flatMap(rootCauses);
+  return error instanceof Error && error.cause ? rootCauses(error.cause) : [error as NodeJS.ErrnoException];
 }

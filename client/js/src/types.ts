@@ -8,62 +8,64 @@ export type Bytes = string | Uint8Array;
 export interface ClientOptions {
   /** A bearer token, from `quorate tls token`. */
   token: string;
-  /** The certificate of the cluster's CA, as PEM. Only it is trusted then. */
+  /** The certificate of the cluster's CA, as PEM. It replaces the system's trusted CAs. */
   ca?: Bytes;
   /**
-   * How long a call, or a page of a listing, may take with its retries and its time in the queue. A silent
-   * node gets a part of that. By default it is 10 seconds, in which a queue that moves does not count; and
-   * waits and feeds outlast an outage of a minute. Time in which the event loop is blocked never counts.
+   * The milliseconds that a call, or a page of a listing, may take, including retries and queueing. Each
+   * attempt gets a share. The default is 10 seconds, not counting time in a queue that is advancing; waits
+   * and feeds then survive a one-minute outage. Time in which the event loop is blocked never counts.
    */
   timeout?: number;
-  /** The most requests in flight: 32, in a browser 4. Waits, feeds and held locks do not count. */
+  /**
+   * The limit on requests in flight: by default 32, or 4 in a browser. Excludes waits, feeds and held locks.
+   */
   maxConnections?: number;
-  /** The only site whose nodes are used. By default it is that of the addresses, which must agree. */
+  /** Restricts the client to this site. Defaults to the site of the addresses, which must all be in one. */
   site?: string;
-  /** Whether the site's other nodes serve when the given ones fail; true, unless an address has a path. */
+  /** Whether to fail over to the site's other nodes. Defaults to true, unless an address has a path. */
   discover?: boolean;
-  /** Whether the addresses are tried in a random order, which spreads many clients; true. */
+  /** Whether to try the addresses in random order, which spreads clients over nodes. Defaults to true. */
   shuffle?: boolean;
-  /** Sends the requests instead, for a proxy or for tracing. It cannot be combined with `ca`. */
+  /** A custom `fetch` for all requests, such as for a proxy or tracing. Cannot be combined with `ca`. */
   fetch?: (url: string, init: RequestInit) => Promise<Response>;
 }
 
 export interface CallOptions {
   /** Replaces the client's timeout. Time spent waiting for a change does not count. */
   timeout?: number;
-  /** Ends the call with the signal's reason; or with `UnknownOutcomeError`, if a write was under way. */
+  /** Aborts the call with the signal's reason, or with `UnknownOutcomeError` if a write was in flight. */
   signal?: AbortSignal;
 }
 
 export interface KeyOptions extends CallOptions {
   /** The sort key of an item, in a sorted bucket. */
   sort?: Bytes;
-  /** In how many sites the quorum must be met. */
+  /** The number of sites that must reach the quorum. */
   sites?: number | "all";
 }
 
 export interface GetOptions extends KeyOptions {
-  /** How many replicas must answer. */
+  /** How many replicas must respond. */
   r?: number;
-  /** How many of them must be primaries. */
+  /** How many of the responding replicas must be primaries. */
   pr?: number;
 }
 
 export interface WriteOptions extends KeyOptions {
   /** How many nodes must have the write on disk. */
   w?: number;
-  /** How many of them must be primaries. */
+  /** How many of the acknowledging nodes must be primaries. */
   pw?: number;
   /** Whether hints count towards `w`. */
   sloppy?: boolean;
-  /** The `opId` of an `UnknownOutcomeError`, to repeat that write. All else must be the same. */
+  /** The `opId` of an `UnknownOutcomeError`, to retry that write. All other arguments must be unchanged. */
   opId?: string;
 }
 
-/** What a write replaces, or requires. Conditions are exact only in strong buckets. */
+/** The context or precondition of a write. Conditions are exact only in strong buckets. */
 export interface Conditions {
   /**
-   * The context of a read or write. The write replaces the values that it has seen, and keeps others.
+   * The context from an earlier read or write. The write replaces the values that it covers, and no others.
    * In mode strong, it is a condition, and an empty one requires a missing key. In lww, it protects nothing.
    */
   context?: string;
@@ -76,7 +78,7 @@ export interface Conditions {
 }
 
 export interface Expiry {
-  /** How long the value lives; 0 means for ever. By default, the bucket decides. */
+  /** The time to live in milliseconds; 0 means no expiry. Defaults to the bucket's TTL. */
   ttl?: number;
 }
 
@@ -98,7 +100,7 @@ export type ChangeOptions = WriteOptions & Expiry;
 export type AddOptions = Omit<ChangeOptions, "sort">;
 export type RemoveOptions = Omit<DeleteOptions, "sort">;
 
-/** One of many keys, or an item of it. */
+/** A key in a multi-key call, with the sort key if it names an item. */
 export interface GetEntry {
   key: Bytes;
   sort?: Bytes;
@@ -112,19 +114,19 @@ export type PatchEntry = Omit<PutEntry, "value" | "contentType"> & { value: Patc
 export type DeleteEntry = GetEntry & Pick<DeleteOptions, "context" | "ifMatch" | "ifVersion" | "opId">;
 
 export type GetManyOptions = Omit<GetOptions, "sort">;
-/** `ttl` and `contentType` apply to the entries that have none of their own. */
+/** `ttl` and `contentType` are defaults, which each entry may override. */
 export type PutManyOptions = Omit<PutOptions, keyof Conditions | "sort" | "opId">;
 export type PatchManyOptions = Omit<PutManyOptions, "contentType">;
 export type DeleteManyOptions = Omit<DeleteOptions, keyof DeleteEntry>;
 
 export interface WaitOptions extends GetOptions {
-  /** The context of an earlier answer. Without it, the wait ends when the key has a value. */
+  /** The context of an earlier response. Without it, the wait ends when the key has a value. */
   unless?: string;
 }
 
 export interface ListOptions extends CallOptions {
   prefix?: Bytes;
-  /** The most results to return; by default all. */
+  /** The maximum number of results. Unlimited by default. */
   limit?: number;
   /** The cursor of an earlier page. */
   cursor?: string;
@@ -136,7 +138,7 @@ export interface RangeOptions extends ListOptions {
   /** The upper bound, which is excluded. */
   to?: Bytes;
   reverse?: boolean;
-  /** How many replicas must answer. */
+  /** How many replicas must respond. */
   r?: number;
 }
 
@@ -153,8 +155,8 @@ export interface FindOptions extends Omit<RangeOptions, "prefix" | "from" | "to"
   from?: Bytes | number | bigint;
   to?: Bytes | number | bigint;
   /**
-   * Finds, instead of a range, the keys that other queries may miss: a value is no JSON or has over 256 KiB,
-   * or its field has another type or over 64 elements.
+   * Finds the keys that could not be fully indexed, and that other queries may miss: the value is not JSON or
+   * exceeds 256 KiB, or the field has the wrong type or over 64 elements.
    */
   skipped?: boolean;
 }
@@ -162,22 +164,22 @@ export interface FindOptions extends Omit<RangeOptions, "prefix" | "from" | "to"
 export interface FeedOptions extends CallOptions {
   /** The saved cursor of the last page that was applied. */
   cursor?: string;
-  /** Without a cursor, leaves out the snapshot. *Now* is when the first page is read. */
+  /** Skips the initial snapshot, and starts when the first page is read. Ignored with a cursor. */
   fromNow?: boolean;
   /** Ends after the first page that is `current`. */
   untilCurrent?: boolean;
   /** Follows only a part of the keys, from `"1/4"` to `"4/4"` for example. */
   part?: `${number}/${number}`;
-  /** The most changes in a page: 100 by default, at most 1,000. */
+  /** The maximum number of changes per page: 100 by default, at most 1,000. */
   limit?: number;
 }
 
 export interface LockOptions extends CallOptions {
-  /** How long the lock outlasts a holder that has died: 1 second to 1 day, by default 10 seconds. */
+  /** The milliseconds until a dead holder's lock expires: 1 second to 1 day, by default 10 seconds. */
   lease?: number;
   /** The key's value while the lock is held, so that a get shows who has it. */
   holder?: Bytes;
-  /** How long to wait for another holder, before a `ConflictError`; by default for ever. */
+  /** The milliseconds to wait for a held lock before throwing `ConflictError`. Unlimited by default. */
   wait?: number;
 }
 
@@ -192,15 +194,17 @@ export interface Sibling {
 
 /** The state of a key. */
 export interface Got {
-  /** None if the key is missing or deleted; several after concurrent writes. */
+  /** Empty if the key is missing or deleted; several values after concurrent writes. */
   values: Buffer[];
-  /** The same values, with what is known about them. */
+  /** The same values with their metadata. */
   siblings: Sibling[];
   /** Send it with the next write of the key, to replace these values. Empty if nothing was there. */
   context: string;
   /** The version of a strong key. */
   version: number | undefined;
-  /** Of a document: concurrent values that it does not show, as in `{ "/city": ["Bergen"] }`. */
+  /**
+   * For a document: each field's concurrent values besides the one shown, as in `{ "/city": ["Bergen"] }`.
+   */
   conflicts: Record<string, Json[]>;
   /** How many more fields have conflicts. To see them, resolve those in `conflicts` and read again. */
   omittedConflicts: number;
@@ -216,15 +220,15 @@ export interface Name {
 export interface Item extends Name, Got {}
 
 export interface Written {
-  /** For the next write of the key. Empty if there are `others`: it has seen nothing then, so read first. */
+  /** The context for the key's next write. Empty if there are `others`: read the key first in that case. */
   context: string;
-  /** The values of other writers that stand beside this write. For a document, the merged one. */
+  /** Sibling values from concurrent writers. For a document, the merged document. */
   others: Buffer[];
-  /** True if the response had no room for `others`. They and `context` are then empty, so read first. */
+  /** True if `others` did not fit into the response. It and `context` are then empty, so read first. */
   valuesOmitted: boolean;
   /** The new version of a strong key. */
   version: number | undefined;
-  /** The nodes that had the write on disk before the answer. */
+  /** The nodes that had the write on disk before the response. */
   durableOn: string[];
   opId: string;
 }
@@ -233,15 +237,15 @@ export interface Written {
 export interface FeedPage {
   /** The feed begins, or had to resync. First discard your saved cursor, then mark your rows as old. */
   snapshotBegins: boolean;
-  /** Keys with their present values. One without values is deleted. A state may come twice. */
+  /** Changed keys with their current values; no values means deleted. A change may be delivered twice. */
   changes: Item[];
-  /** Delete the rows that are still old. */
+  /** If true, delete the rows that are still marked as old. */
   snapshotEnds: boolean;
-  /** Save it when the page is applied. */
+  /** The position to resume from. Save it after applying the page. */
   cursor: string;
-  /** The page lacks no write that a majority had acknowledged before the request. */
+  /** True if the feed has delivered every write that a majority acknowledged before the request. */
   current: boolean;
-  /** The nodes that did not answer. */
+  /** The nodes that did not respond. */
   silent: string[];
 }
 
@@ -250,11 +254,11 @@ export interface BucketSettings {
   mode?: "siblings" | "document" | "lww" | "counter" | "strong";
   /** Whether keys are collections. Fixed when the bucket is created. */
   sorted?: boolean;
-  /** How long values live; 0 means for ever. */
+  /** The default time to live in milliseconds; 0 means no expiry. */
   ttl?: number;
-  /** How long a consumer of the feed may be away; 0 means no feed. */
+  /** How long the feed retains changes, in milliseconds; 0 disables the feed. */
   feed?: number;
-  /** This and `n` change only with the ring. */
+  /** Changing `placement` or `n` requires a ring change. */
   placement?: string;
   n?: number;
   r?: number;

@@ -22,7 +22,7 @@ export interface KeyJson extends BytesJson<"key" | "sort"> {
   siblings: SiblingJson[];
   context?: string;
   conflicts?: Got["conflicts"];
-  // A number holds any version: the largest ones are near the time in microseconds, below 2^53.
+  // A `number` suffices: the largest versions are near the Unix time in microseconds, below 2^53.
   version?: number;
 }
 
@@ -44,7 +44,7 @@ export interface FeedJson {
 
 export function parse(text: string) {
   try {
-    // Only conflicts have an application's numbers outside of strings.
+    // Only `conflicts` contains unquoted application numbers, which need the lossless decoder.
     return text.includes('"conflicts":') ? decodeJson(text) : JSON.parse(text);
   } catch {
     return undefined;
@@ -54,25 +54,25 @@ export function parse(text: string) {
 const escape = (given: Bytes) =>
   latin1(given).replace(/[^\w.~-]/g, (char) => `%${hex(char.charCodeAt(0), 2)}`);
 
-export function searchOf(query: Query): string {
+export function queryString(query: Query): string {
   const pairs = Object.entries(query).flatMap(([name, value]) =>
     value === undefined ? [] : `${name}=${escape(typeof value === "object" ? value : String(value))}`,
   );
   return pairs.length > 0 ? `?${pairs.join("&")}` : "";
 }
 
-/** Rounds up, because a ttl of zero means "for ever". */
+/** Formats a duration. Rounds up, because a TTL of zero means no expiry. */
 export const duration = (ms: number | undefined) => (ms === undefined ? undefined : `${Math.ceil(ms)}ms`);
 
 function decode(text: string | undefined, base64: string | undefined): Buffer {
   return base64 === undefined ? bytes(text ?? "") : fromBase64(base64);
 }
 
-export function nameOf(json: KeyJson): Name {
+export function parseName(json: KeyJson): Name {
   return { key: decode(json.key, json.key_base64), sort: decode(json.sort, json.sort_base64) };
 }
 
-export function gotOf(json: KeyJson): Got {
+export function parseGot(json: KeyJson): Got {
   const siblings = json.siblings
     .filter((sibling) => (sibling.value ?? sibling.value_base64) !== undefined)
     .map((sibling) => ({
@@ -80,7 +80,7 @@ export function gotOf(json: KeyJson): Got {
       contentType: sibling.content_type,
       writtenAt: new Date(sibling.written_at),
       expiresAt: sibling.expires_at === undefined ? undefined : new Date(sibling.expires_at),
-      isDocument: /^0+$/.test(sibling.op_id), // No single write has made it.
+      isDocument: /^0+$/.test(sibling.op_id), // A merged document has an all-zero operation id.
     }));
   const values = siblings.map((sibling) => sibling.value);
   const { context, version, conflicts = {} } = json;
@@ -99,19 +99,19 @@ export function documentOf<Shape extends object = JsonObject>({ values }: Got): 
     const document = decodeJson(text);
     if (values.length === 1 && isPlain(document)) return document as Shape;
   } catch (error) {
-    // The decoder throws a TypeError. If it replaced bad bytes instead, an edit could store the result.
+    // Invalid UTF-8 throws a TypeError. With lossy decoding, an edit could store the altered text.
     if (!(error instanceof SyntaxError || error instanceof TypeError)) throw error;
   }
   throw invalid("the key does not hold one JSON object; read its values");
 }
 
-export const itemOf = (json: KeyJson): Item => ({ ...nameOf(json), ...gotOf(json) });
+export const parseItem = (json: KeyJson): Item => ({ ...parseName(json), ...parseGot(json) });
 
-export function writtenOf(json: WrittenJson): Written {
+export function parseWritten(json: WrittenJson): Written {
   const siblings = json.siblings.filter((sibling) => sibling.op_id !== json.op_id);
-  const others = gotOf({ siblings }).values;
-  // The node's context covers all values of the key. A write with it would replace values never read.
-  // That of a strong key is only a condition.
+  const others = parseGot({ siblings }).values;
+  // The node's context covers all siblings, so a write with it would replace values that the caller never
+  // read. A strong key's context is safe to return, because it is only a condition.
   const context = others.length > 0 && json.version === undefined ? "" : json.context;
   const { version, values_omitted: valuesOmitted = false } = json;
   return { context, others, valuesOmitted, version, durableOn: json.durable_on, opId: json.op_id };
@@ -127,7 +127,7 @@ export function settingsJson({ ttl, feed, ...rest }: BucketSettings): string {
   });
 }
 
-export function bucketOf(json: object): Bucket {
+export function parseBucket(json: object): Bucket {
   const camel = (name: string) => name.replace(/_ms$/, "").replace(/_(.)/g, (_, c) => c.toUpperCase());
   const fields = Object.entries(json).map(([name, value]) => [camel(name), value]);
   return { sorted: false, feed: 0, ...Object.fromEntries(fields) };

@@ -9,7 +9,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { type Client, Decimal, documentOf, type FeedPage, InvalidError, LockLostError } from "quorate-client";
 import { Cluster, texts } from "./cluster.js";
 
-describe("a client", { timeout: 900_000 }, () => {
+describe("healthy cluster", { timeout: 900_000 }, () => {
   const cluster = new Cluster();
   let db: Client;
   before(async () => {
@@ -24,7 +24,7 @@ describe("a client", { timeout: 900_000 }, () => {
   });
   after(() => cluster.stop());
 
-  it("runs the example of the README", async () => {
+  it("README example runs", async () => {
     const readme = await readFile(new URL("../README.md", import.meta.url), "utf8");
     const code = /```js\n(.*?)```/s
       .exec(readme)![1]!
@@ -36,7 +36,7 @@ describe("a client", { timeout: 900_000 }, () => {
     assert.deepEqual([String(values), String(newest[0].values)], ["eggs,milk", "books"]);
   });
 
-  it("keeps siblings until an update merges them", async () => {
+  it("siblings remain until update merges them", async () => {
     assert.deepEqual(await db.get("default", "k"), {
       values: [],
       siblings: [],
@@ -58,7 +58,7 @@ describe("a client", { timeout: 900_000 }, () => {
     assert.deepEqual(texts(await db.get("default", "k")), []);
   });
 
-  it("rounds no number of a document, or of its conflicts", async () => {
+  it("document numbers and conflicts keep full precision", async () => {
     const pi = "3.14159265358979323846264338";
     const numbers = `0.1,${pi},9007199254740993,1e400,1e-400,"\\"1e400"`;
     for (const bucket of ["documents", "strong"]) {
@@ -77,7 +77,7 @@ describe("a client", { timeout: 900_000 }, () => {
     assert.deepEqual((await db.get("documents", "hidden")).conflicts, { "/n": [2n ** 64n] });
   });
 
-  it("says when a response is shortened", async () => {
+  it("truncated responses report omitted conflicts and values", async () => {
     for (const value of [1, 2]) {
       const fields = Object.fromEntries(Array.from({ length: 200 }, (_, n) => [n, value]));
       await db.patch("documents", "long", { ["~".repeat(1_000)]: fields }, { context: "", w: 3 });
@@ -86,13 +86,13 @@ describe("a client", { timeout: 900_000 }, () => {
 
     await db.putBucket("large", { w: 3 });
     const entries = ["a", "b", "c", "d"].map((key) => [key, "v"] as const);
-    // JSON writes each of these bytes as six.
+    // JSON escapes each of these bytes as six characters.
     for (const [key] of entries) await db.put("large", key, Buffer.alloc(1_000_000, 1), { timeout: 60_000 });
     const results = await db.putMany("large", entries, { timeout: 60_000 });
     assert.ok(results.some((it) => !(it instanceof Error) && it.valuesOmitted && it.context === ""));
   });
 
-  it("keeps nulls and the text of numbers when it edits a document", async () => {
+  it("edit preserves nulls and number formatting", async () => {
     const numbers = "1.10,1e2,-0,1e99999999999999999999";
     for (const bucket of ["documents", "strong"]) {
       await db.put(bucket, "nulls", `{"a":{"x":null,"y":1.50},"n":[${numbers}],"z":1.50}`);
@@ -107,12 +107,12 @@ describe("a client", { timeout: 900_000 }, () => {
     }
   });
 
-  it("refuses what a document cannot hold, and names its place", async () => {
-    const circle: unknown[] = [];
-    circle.push(circle);
-    for (const b of [undefined, NaN, Infinity, [, 1], new Date(), new Map(), () => 1, Symbol(), circle]) {
-      const refusal = { code: "invalid_argument", message: /\/a/ };
-      await assert.rejects(db.patch("documents", "bad", { a: { b } }), refusal);
+  it("patch rejects non-JSON values and reports their path", async () => {
+    const circular: unknown[] = [];
+    circular.push(circular);
+    for (const b of [undefined, NaN, Infinity, [, 1], new Date(), new Map(), () => 1, Symbol(), circular]) {
+      const rejection = { code: "invalid_argument", message: /\/a/ };
+      await assert.rejects(db.patch("documents", "bad", { a: { b } }), rejection);
     }
     await assert.rejects(db.patch("documents", "bad", {}, { context: undefined }), InvalidError);
     const copy = (document: object) => ({ ...document, a: 1 });
@@ -120,7 +120,7 @@ describe("a client", { timeout: 900_000 }, () => {
     assert.equal(documentOf(await db.get("documents", "bad")), undefined);
   });
 
-  it("takes any bytes as keys and values", async () => {
+  it("binary keys and values round-trip", async () => {
     const every = Buffer.from(Array.from({ length: 256 }, (_, byte) => byte));
     const keys = [every, ".", "..", "a/../b", "./a", "a/.", "...", "%2e", "a\\..\\b", "/", "?#+ &", "grüße"];
     await db.putBucket("bytes", { sorted: true, sloppy: false });
@@ -137,25 +137,25 @@ describe("a client", { timeout: 900_000 }, () => {
     await assert.rejects(db.put("bytes", "k", Buffer.alloc(5 << 20)), InvalidError);
   });
 
-  it("loses no update of a strong key in a race", async () => {
+  it("concurrent updates of a strong key are not lost", async () => {
     const add = () => db.update("strong", "raced", ([value]) => String(Number(value ?? 0) + 1));
     await Promise.all(Array.from({ length: 8 }, add));
     assert.equal(await db.counter("strong", "raced"), 8n);
   });
 
-  it("checks the conditions of strong keys", async () => {
+  it("failed conditions on strong keys throw ConflictError", async () => {
     const { version } = await db.put("strong", "name", "anna", { ifAbsent: true });
-    const refusal = { name: "ConflictError", applied: "no" };
-    await assert.rejects(db.put("strong", "name", "ben", { ifAbsent: true }), refusal);
-    await assert.rejects(db.put("strong", "name", "ben", { context: undefined }), refusal);
+    const rejection = { name: "ConflictError", applied: "no" };
+    await assert.rejects(db.put("strong", "name", "ben", { ifAbsent: true }), rejection);
+    await assert.rejects(db.put("strong", "name", "ben", { context: undefined }), rejection);
     await db.append("strong", "name", "!");
-    await assert.rejects(db.delete("strong", "name", { ifVersion: version }), refusal);
+    await assert.rejects(db.delete("strong", "name", { ifVersion: version }), rejection);
     assert.deepEqual(texts(await db.get("strong", "name")), ["anna!"]);
     await db.delete("strong", "name");
     assert.deepEqual(texts(await db.get("strong", "name")), []);
   });
 
-  it("counts with all 64 bits", async () => {
+  it("counters keep 64-bit precision", async () => {
     for (const bucket of ["likes", "strong"]) {
       await db.delete(bucket, "big");
       assert.equal(await db.increment(bucket, "big", 2n ** 62n + 1n), 2n ** 62n + 1n);
@@ -167,7 +167,7 @@ describe("a client", { timeout: 900_000 }, () => {
     }
   });
 
-  it("reads sets in ranges and pages", async () => {
+  it("set members are listed by range and page", async () => {
     for (const member of "abcde") await db.add("sorted", "set", member);
     await db.remove("sorted", "set", "c");
     const sorts = (items: { sort: Buffer }[]) => items.map((item) => item.sort).join("");
@@ -179,13 +179,13 @@ describe("a client", { timeout: 900_000 }, () => {
     assert.equal(sorts(await db.items("sorted", "set", { cursor }).toArray()), "de");
   });
 
-  it("follows cursors beyond the size of a page", async () => {
+  it("listing follows cursors across pages", async () => {
     for (const sort of "abcd") await db.put("sorted", "large", Buffer.alloc(600_000, sort), { sort });
     assert.ok((await db.items("sorted", "large").page()).items.length < 4);
     assert.equal((await db.items("sorted", "large").toArray()).length, 4);
   });
 
-  it("manages buckets and indexes, and finds keys", async () => {
+  it("buckets and indexes can be created, queried and dropped", async () => {
     await db.putBucket("users", { ttl: 3_600_000, siblingsMax: 50, sloppy: false });
     const users = (await db.buckets()).find((bucket) => bucket.name === "users");
     assert.deepEqual([users?.ttl, users?.siblingsMax, users?.mode], [3_600_000, 50, "siblings"]);
@@ -208,7 +208,7 @@ describe("a client", { timeout: 900_000 }, () => {
     await assert.rejects(db.get("users", "anna"), { name: "NotFoundError", code: "unknown_bucket" });
   });
 
-  it("keeps a content type, and renews a ttl", async () => {
+  it("renew extends the TTL and keeps the content type", async () => {
     const hour = 3_600_000;
     for (const bucket of ["default", "strong"]) {
       await db.put(bucket, "session", "{}", { contentType: "application/json", ttl: hour });
@@ -226,7 +226,7 @@ describe("a client", { timeout: 900_000 }, () => {
     assert.equal((await db.get("default", "untyped")).siblings[0]?.contentType, undefined);
   });
 
-  it("waits for a key and for items", async () => {
+  it("wait and waitItems return after a change", async () => {
     const [first] = await Promise.all([db.wait("default", "awaited"), db.put("default", "awaited", "v")]);
     assert.deepEqual(texts(first), ["v"]);
     const unless = first.context;
@@ -236,13 +236,13 @@ describe("a client", { timeout: 900_000 }, () => {
     await db.add("sorted", "inbox", "1");
     const { tag } = await db.waitItems("sorted", "inbox");
     const more = db.waitItems("sorted", "inbox", { unless: tag });
-    await sleep(5_500); // Longer than one request waits.
+    await sleep(5_500); // Longer than one long poll.
     await Promise.all([db.delete("default", "awaited"), db.add("sorted", "inbox", "2")]);
     assert.deepEqual(texts(await deleted), []);
     assert.equal((await more).items.length, 2);
   });
 
-  it("mirrors a bucket through a resync", async () => {
+  it("feed consumer stays consistent through a resync", async () => {
     const rows = new Map<string, { value: string; isOld: boolean }>();
     let cursor: string | undefined;
     let snapshots = 0;
@@ -276,7 +276,7 @@ describe("a client", { timeout: 900_000 }, () => {
     assert.deepEqual([now?.snapshotBegins, now?.changes], [false, []]);
   });
 
-  it("gives a lock to one holder at a time, with rising tokens", async () => {
+  it("lock is exclusive and fencing tokens increase", async () => {
     const tokens: number[] = [];
     const work = async ({ token }: { token: number }) => {
       tokens.push(token);
@@ -297,7 +297,7 @@ describe("a client", { timeout: 900_000 }, () => {
     await assert.rejects(db.lock("default", "turns"), InvalidError);
   });
 
-  it("takes the lock of a dead holder, renews it, and tells when it is lost", async () => {
+  it("lock is acquired after expiry, renews, and signals its loss", async () => {
     const dead = await db.put("strong", "nightly", "dead", { ttl: 1_000 });
     const lock = await db.lock("strong", "nightly", { lease: 18_000, holder: "anna" });
     assert.ok(lock.token > dead.version!);

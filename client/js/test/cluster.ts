@@ -30,7 +30,7 @@ export class Cluster {
         await this.dev("--fresh", "--detach", ...ports, ...flags);
         this.urls = [3, 4, 5].map((offset) => `http://127.0.0.1:${port + offset}`);
       } catch (error) {
-        if (attempt === 5) throw error; // Before that, assume that a port was taken.
+        if (attempt === 5) throw error; // Otherwise, assume a port conflict and retry.
       }
     }
     this.token = await readFile(join(this.dir, "http.token"), "utf8");
@@ -55,27 +55,28 @@ export class Cluster {
   }
 }
 
-export interface Seen {
+export interface ProxiedRequest {
   method: string;
   opId: string | undefined;
-  isMarked: boolean;
+  isRetry: boolean;
 }
 
-/** Answers in place of the node, which has handled the request already. False passes its answer on. */
-export type Fault = (seen: Seen, response: ServerResponse) => boolean | Promise<boolean>;
+/** Runs after the node has handled a request. Returns true to take over the response, false to forward it. */
+export type Fault = (proxied: ProxiedRequest, response: ServerResponse) => boolean | Promise<boolean>;
 
 /** Puts a proxy in front of each node, until the test ends. */
 export async function proxies(t: TestContext, nodes: string[], fault: Fault) {
-  const writes: Seen[] = [];
+  const writes: ProxiedRequest[] = [];
   const start = async (node: string) => {
     const server = createServer((incoming, response) => {
       const { method = "", headers, url = "" } = incoming;
       const opId = headers["x-quorate-op-id"]?.toString();
-      const seen = { method, opId, isMarked: url.includes("retry=true") };
-      if (method !== "GET") writes.push(seen);
-      const onward = request(node + url, { method, headers }, async (answer) => {
-        const body = await buffer(answer);
-        if (!(await fault(seen, response))) response.writeHead(answer.statusCode!, answer.headers).end(body);
+      const proxied = { method, opId, isRetry: url.includes("retry=true") };
+      if (method !== "GET") writes.push(proxied);
+      const onward = request(node + url, { method, headers }, async (upstream) => {
+        const body = await buffer(upstream);
+        if (!(await fault(proxied, response)))
+          response.writeHead(upstream.statusCode!, upstream.headers).end(body);
       });
       incoming.pipe(onward).on("error", () => response.destroy());
     });

@@ -14,7 +14,7 @@ const work = (report: Report) => report(null, [{ address: "127.0.0.1", family: 4
 const fail = (report: Report) => report(Object.assign(new Error("EAI_AGAIN"), { syscall: "getaddrinfo" }));
 const hang = () => {};
 
-it("needs DNS only for a new name, and mentions DNS in the error", async (t) => {
+it("DNS failure affects only uncached names, and is named in the error", async (t) => {
   // Each request needs a new connection, and its rejection shows that it has arrived.
   const server = createServer((_, response) => {
     response.writeHead(400, { connection: "close", "content-type": "application/json" });

@@ -3,16 +3,16 @@
 import assert from "node:assert/strict";
 import { it } from "node:test";
 import { UnknownOutcomeError } from "../dist/errors.js";
-import { failureOf, summary } from "../dist/retry.js";
+import { classifyError, combineFailures } from "../dist/retry.js";
 
-it("quotes the last error of an unknown outcome without its outcome", () => {
+it("UnknownOutcomeError quotes the last error without its outcome", () => {
   for (const fields of [
     { message: "reworded", problem: "n2 is down", advice: "Start it", cause: "of_a_later_release" },
     { message: "n2 is down; nothing was applied. Start it" }, // Release 0.4.0.
   ]) {
-    const failure = failureOf({ code: "unavailable", ...fields });
+    const failure = classifyError({ code: "unavailable", ...fields });
     assert(failure);
-    for (const last of [failure.error, summary(new Map([["n1", failure]]))]) {
+    for (const last of [failure.error, combineFailures(new Map([["n1", failure]]))]) {
       const error = new UnknownOutcomeError(undefined, last);
       assert.match(error.message, /: n2 is down\. Start it$/);
       assert.equal(error.causeCode, fields.cause);

@@ -1,4 +1,4 @@
-// Dead nodes, lost answers and bad input. No write may be applied twice, or be sent under a second id.
+// Dead nodes, lost responses and bad input. No write may be applied twice, or be sent under a second id.
 
 import assert from "node:assert/strict";
 import { readFile } from "node:fs/promises";
@@ -6,11 +6,11 @@ import { join } from "node:path";
 import { after, before, describe, it } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { BadAnswerError, Client, InvalidError, UnknownOutcomeError } from "quorate-client";
-import { Cluster, type Fault, proxies, type Seen, texts } from "./cluster.js";
+import { Cluster, type Fault, proxies, type ProxiedRequest, texts } from "./cluster.js";
 
-const ids = (writes: Seen[]) => [...new Set(writes.map((write) => write.opId))];
+const ids = (writes: ProxiedRequest[]) => [...new Set(writes.map((write) => write.opId))];
 
-async function unknown(write: Promise<unknown>): Promise<UnknownOutcomeError> {
+async function expectUnknown(write: Promise<unknown>): Promise<UnknownOutcomeError> {
   const error = await write.catch((error: unknown) => error);
   assert.ok(error instanceof UnknownOutcomeError, String(error));
   assert.equal(error.applied, "maybe");
@@ -25,14 +25,14 @@ const html: Fault = (_, response) => {
 /** Lets `fault` handle the first attempt of each write. */
 function firstAttempts(fault: Fault): Fault {
   const known = new Set<string>();
-  return (seen, response) => {
-    if (seen.opId === undefined || known.has(seen.opId)) return false;
-    known.add(seen.opId);
-    return fault(seen, response);
+  return (proxied, response) => {
+    if (proxied.opId === undefined || known.has(proxied.opId)) return false;
+    known.add(proxied.opId);
+    return fault(proxied, response);
   };
 }
 
-describe("a client in trouble", { timeout: 900_000 }, () => {
+describe("faults", { timeout: 900_000 }, () => {
   const cluster = new Cluster();
   let db: Client;
   before(async () => {
@@ -44,7 +44,7 @@ describe("a client in trouble", { timeout: 900_000 }, () => {
   });
   after(() => cluster.stop());
 
-  it("gets a definite answer for a retry on a busy key", async (t) => {
+  it("retry on a busy key gets a definite outcome", async (t) => {
     let turn = 0;
     const crowd = firstAttempts(async (_, response) => {
       for (; turn < 100; turn++) await db.increment("strong", "busy");
@@ -56,7 +56,7 @@ describe("a client in trouble", { timeout: 900_000 }, () => {
     assert.equal(await db.counter("strong", "busy"), 1100n);
   });
 
-  it("dates its writes by the cluster's time, whatever its clock shows", async (t) => {
+  it("writes use cluster time despite client clock skew", async (t) => {
     await db.putBucket("latest", { mode: "lww", sloppy: false });
     const trueNow = Date.now;
     for (const off of [-600_000, 25_000]) {
@@ -70,7 +70,7 @@ describe("a client in trouble", { timeout: 900_000 }, () => {
     }
   });
 
-  it("dates a write anew if the cluster's time was set back", async () => {
+  it("write gets a new operation id after cluster time moves back", async () => {
     const earlier = new Response("live", { headers: { "x-quorate-time": String(Date.now() + 60_000) } });
     const misled = cluster.client(cluster.urls, {
       fetch: async (url, init) => (earlier.bodyUsed ? fetch(url, init) : earlier),
@@ -78,7 +78,7 @@ describe("a client in trouble", { timeout: 900_000 }, () => {
     assert.equal(await misled.increment("strong", "set back"), 1n);
   });
 
-  it("leaves a node that is silent", async (t) => {
+  it("client fails over from an unresponsive node", async (t) => {
     const { urls, writes } = await proxies(
       t,
       cluster.urls,
@@ -88,25 +88,25 @@ describe("a client in trouble", { timeout: 900_000 }, () => {
     assert.deepEqual([await db.counter("likes", "silent"), ids(writes).length], [1n, 1]);
   });
 
-  it("does not trust a proxy's HTML, and the caller can repeat the write", async (t) => {
+  it("proxy HTML response gives a retryable unknown outcome", async (t) => {
     const { urls, writes } = await proxies(t, cluster.urls, html);
     const behind = cluster.client(urls);
     await assert.rejects(behind.get("default", "k"), { name: "BadAnswerError", message: /log in.*proxy/ });
-    const { opId, cause } = await unknown(behind.increment("likes", "html"));
+    const { opId, cause } = await expectUnknown(behind.increment("likes", "html"));
     assert.ok(cause instanceof BadAnswerError);
     assert.deepEqual(ids(writes), [opId]);
     await db.increment("likes", "html", 1, { opId });
     assert.equal(await db.counter("likes", "html"), 1n);
   });
 
-  it("takes neither a proxy's JSON for an acknowledgement, nor its 404 for a missing key", async (t) => {
+  it("proxy 200 and 404 responses are not mistaken for results", async (t) => {
     const fault: Fault = ({ opId }, response) => Boolean(response.writeHead(opId ? 200 : 404).end("{}"));
     const behind = cluster.client((await proxies(t, cluster.urls, fault)).urls);
-    await unknown(behind.put("default", "json", "v"));
+    await expectUnknown(behind.put("default", "json", "v"));
     await assert.rejects(behind.get("default", "json"), BadAnswerError);
   });
 
-  it("says whether an aborted write was under way", async (t) => {
+  it("aborted write has an unknown outcome only if it was sent", async (t) => {
     const controller = new AbortController();
     const { signal } = controller;
     const { urls, writes } = await proxies(
@@ -114,12 +114,12 @@ describe("a client in trouble", { timeout: 900_000 }, () => {
       cluster.urls,
       ({ opId }) => opId !== undefined && (controller.abort(), true),
     );
-    const { opId } = await unknown(cluster.client(urls).put("default", "aborted", "v", { signal }));
+    const { opId } = await expectUnknown(cluster.client(urls).put("default", "aborted", "v", { signal }));
     await assert.rejects(cluster.client(urls).put("default", "aborted", "v", { signal }), signal.reason);
     assert.deepEqual(ids(writes), [opId]);
   });
 
-  it("reports a wrong token or role at once", async (t) => {
+  it("invalid token or role is denied without retries", async (t) => {
     const { urls, writes } = await proxies(t, cluster.urls, () => false);
     const denied = { name: "DeniedError", applied: "no" };
     await assert.rejects(cluster.client(urls, { token: "wrong" }).put("default", "k", "v"), denied);
@@ -130,7 +130,7 @@ describe("a client in trouble", { timeout: 900_000 }, () => {
     assert.throws(() => cluster.client(["localhost:8400"]), InvalidError);
   });
 
-  it("trusts the cluster's CA, and no other", async () => {
+  it("TLS trusts only the configured CA", async () => {
     const urls = cluster.urls.map((url) => url.replace("http:", "https:"));
     const secure = cluster.client(urls, { ca: await readFile(join(cluster.dir, "ca", "ca.pem")) });
     await secure.put("default", "tls", "v");
@@ -142,19 +142,19 @@ describe("a client in trouble", { timeout: 900_000 }, () => {
     });
     await cluster.run("tls", "ca", "--out", join(cluster.dir, "other"));
     for (const ca of [await readFile(join(cluster.dir, "other", "ca.pem")), undefined]) {
-      const refusal = { name: "TlsError", applied: "no", message: /option ca/ };
-      await assert.rejects(cluster.client(urls, { ca }).put("default", "tls", "w"), refusal);
+      const rejection = { name: "TlsError", applied: "no", message: /option ca/ };
+      await assert.rejects(cluster.client(urls, { ca }).put("default", "tls", "w"), rejection);
     }
     assert.throws(() => cluster.client(urls, { ca: "ca.pem" }), InvalidError);
   });
 
-  it("counts exactly while its node is killed", async () => {
-    const asked: string[] = [];
+  it("increments apply exactly once while a node is killed", async () => {
+    const contacted: string[] = [];
     const spy = cluster.client(cluster.urls, {
-      fetch: (url, init) => (asked.push(new URL(url).origin), fetch(url, init)),
+      fetch: (url, init) => (contacted.push(new URL(url).origin), fetch(url, init)),
     });
     await spy.put("default", "killed", "before");
-    const victim = asked.at(-1)!;
+    const victim = contacted.at(-1)!;
     const waiting = spy.wait("default", "after");
     let isKilled = false;
     let sent = 0n;
@@ -167,7 +167,7 @@ describe("a client in trouble", { timeout: 900_000 }, () => {
     const name = `n${cluster.urls.indexOf(victim) + 1}`;
     const killing = cluster.dev("node", "kill", name).finally(() => (isKilled = true));
     await Promise.all([count(), count(), count(), killing]);
-    assert.notEqual(asked.at(-1), victim);
+    assert.notEqual(contacted.at(-1), victim);
     assert.deepEqual(
       [await spy.counter("likes", "killed"), await spy.counter("strong", "killed")],
       [sent, sent],
@@ -178,12 +178,12 @@ describe("a client in trouble", { timeout: 900_000 }, () => {
     await cluster.dev("node", "start", name);
   });
 
-  it("updates on the small side of a network partition, and follows a feed on the large one", async (t) => {
+  it("network partition allows minority updates and majority feeds", async (t) => {
     await db.putBucket("orders", { feed: 3_600_000 });
     const feed = cluster.client([...cluster.urls].reverse(), { shuffle: false }).feed("orders");
     await feed.next();
     await cluster.dev("cut", "n3");
-    // Until the node notices the network partition, it would wait for the others as long as it may.
+    // Wait until n3 detects the partition. Before that, it would wait for its peers until the timeout.
     const isCut = async () =>
       /no quorum/.test(await (await fetch(`${cluster.urls[2]}/health/quorum`)).text());
     while (!(await isCut())) await sleep(100);
@@ -195,18 +195,18 @@ describe("a client in trouble", { timeout: 900_000 }, () => {
     await cluster.dev("heal");
   });
 
-  it("says that nothing was applied when all nodes are down, and gives up its lock", async () => {
+  it("total outage reports not applied and loses the lock", async () => {
     const lock = await db.lock("strong", "held", { lease: 9_000 });
     await cluster.dev("stop");
     const down = cluster.client(cluster.urls, { timeout: 8_000 });
     const message = new RegExp(cluster.urls.map((url) => `(?=.*${url})`).join(""), "s");
-    const refusal = { name: "UnavailableError", code: "unavailable", applied: "no", message };
+    const rejection = { name: "UnavailableError", code: "unavailable", applied: "no", message };
     await Promise.all([
       assert.rejects(lock.release(), { name: "LockLostError" }),
-      assert.rejects(down.put("default", "k", "v"), refusal),
-      assert.rejects(down.get("default", "k"), refusal),
-      assert.rejects(down.feed("default").next(), refusal),
-      assert.rejects(down.lock("strong", "k"), refusal),
+      assert.rejects(down.put("default", "k", "v"), rejection),
+      assert.rejects(down.get("default", "k"), rejection),
+      assert.rejects(down.feed("default").next(), rejection),
+      assert.rejects(down.lock("strong", "k"), rejection),
     ]);
   });
 });

@@ -3,8 +3,8 @@
     python client/python/examples/shop.py "$(cat quorate-dev/http.token)" http://127.0.0.1:8400
 
 For https:// addresses, set SHOP_CA to the path of the cluster's ca.pem.
-Profiles, carts, orders, likes and sessions go on working on both sides of a partitioned network. They merge
-by themselves afterwards. The worker and the nightly report need a majority of the nodes.
+Profiles, carts, orders, likes and sessions keep working on both sides of a network partition. They merge
+automatically afterwards. The worker and the nightly report need a majority of the nodes.
 """
 
 import json
@@ -22,7 +22,7 @@ JSON = "application/json"
 
 
 def install(db: Client) -> None:
-    """Creates the buckets. It can be run again."""
+    """Creates the buckets. Safe to run again."""
     db.put_bucket("users", mode="document")
     db.put_index("users", "by-email", "/email")
     db.put_bucket("sessions", ttl=SESSION_SECONDS)
@@ -37,7 +37,7 @@ def install(db: Client) -> None:
 class Shop:
     db: Client
     quorum: int = 2
-    """How many replicas a customer waits for. With 1, even a node that is alone goes on selling."""
+    """The read and write quorum. With 1, even an isolated node keeps serving customers."""
 
     def register(self, name: str, email: str) -> str:
         user = secrets.token_hex(8)
@@ -45,7 +45,7 @@ class Shop:
         return user
 
     def log_in(self, email: str) -> str:
-        """Returns a new session. A real shop would send it to the address, as a link."""
+        """Returns a new session id. A real shop would email it as a link."""
         for user in self.db.find("users", "by-email", email, limit=1, r=self.quorum):
             session = secrets.token_urlsafe()
             self.db.put("sessions", session, user.key, w=self.quorum)
@@ -53,15 +53,15 @@ class Shop:
         raise PermissionError(f"nobody has the address {email}")
 
     def log_out(self, session: str) -> None:
-        # A racing request would undo a delete. An empty sibling stays, and ends the session.
+        # A concurrent request could undo a delete. An empty sibling survives, and marks the logout.
         self.db.put("sessions", session, "", ttl=30 * 24 * 3600, w=self.quorum)
 
     def user(self, session: str) -> str:
-        """Returns whose session it is, and keeps it alive."""
+        """Returns the session's user, and extends the session."""
         got = self.db.get("sessions", session, r=self.quorum)
         if not got.values or not all(got.values):
             raise PermissionError("please log in")
-        # A put begins the bucket's ttl anew. `renew` would too, but not on a node that is alone.
+        # A put restarts the bucket's TTL. So would `renew`, but that fails on an isolated node.
         self.db.put("sessions", session, got.values[0], context=got.context, w=self.quorum)
         return got.values[0].decode()
 
@@ -85,13 +85,13 @@ class Shop:
         lines = list(self.db.items("carts", user, r=self.quorum))
         if not lines:
             raise ValueError("the cart is empty")
-        # The number sorts by time. Its random end keeps apart two orders of one moment.
+        # Order numbers sort by time. The random suffix distinguishes simultaneous orders.
         number = f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%S.%f}/{secrets.token_hex(4)}"
         products = json.dumps({line.sort: int(line.value or 0) for line in lines})
         # The order comes first: a crash here leaves a full cart, but loses no order.
         self.db.put("orders", user, products, sort=number, content_type=JSON, w=self.quorum)
         for line in lines:
-            # With its context, a delete removes only what was ordered. What is added meanwhile stays.
+            # The context limits the delete to the quantity ordered. Concurrent additions remain.
             self.db.delete("carts", user, sort=line.sort, context=line.context, w=self.quorum)
         return number
 
@@ -108,7 +108,7 @@ class Shop:
 
 
 def work(db: Client, *, until_current: bool = False) -> None:
-    """Files each order under its day. An order may come twice, and then overwrites itself."""
+    """Copies each order into its day's sales. A redelivered order just overwrites its own copy."""
     saved = db.get("jobs", "cursor").value
     for page in db.feed("orders", cursor=saved, until_current=until_current):
         for order in page.changes:
@@ -118,7 +118,7 @@ def work(db: Client, *, until_current: bool = False) -> None:
 
 
 def report(db: Client, day: str) -> dict[str, int]:
-    """Sums up the sales of a day. Every server may start this at night: one at a time does the work."""
+    """Totals the sales of a day. Every server may start this job: the lock admits one at a time."""
     with db.lock("jobs", "nightly") as lock:
         sold: Counter[str] = Counter()
         for sale in db.items("sales", day):

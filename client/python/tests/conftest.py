@@ -5,15 +5,15 @@ from collections.abc import Iterator
 
 import pytest
 
-from harness import Dev
+from harness import DevCluster
 from quorate_client import Client
 
 
 @pytest.fixture(scope="session")
-def dev(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Dev]:
+def dev(tmp_path_factory: pytest.TempPathFactory) -> Iterator[DevCluster]:
     if "QUORATE" not in os.environ:
         pytest.exit("set QUORATE to the path of the program, for example target/ci/quorate")
-    dev = Dev(tmp_path_factory.mktemp("cluster"), nodes=3)
+    dev = DevCluster(tmp_path_factory.mktemp("cluster"), nodes=3)
     try:
         dev.run("bucket", "create", "strong", "--mode", "strong")
         dev.run("bucket", "create", "counters", "--mode", "counter")
@@ -26,7 +26,7 @@ def dev(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Dev]:
 
 
 @pytest.fixture
-def db(dev: Dev) -> Iterator[Client]:
+def db(dev: DevCluster) -> Iterator[Client]:
     with dev.client() as db:
         yield db
 

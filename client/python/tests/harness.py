@@ -1,4 +1,4 @@
-"""Real nodes, started by `quorate dev`, and a proxy that damages what they answer."""
+"""Real nodes, started by `quorate dev`, and a proxy that drops or replaces their responses."""
 
 import os
 import random
@@ -20,13 +20,13 @@ from quorate_client import Client
 WAIT_MAX = 60
 
 
-class Dev:
+class DevCluster:
     """A cluster in a directory."""
 
     def __init__(self, directory: Path, nodes: int) -> None:
         self.directory = directory
         for attempt in range(5):
-            # Others may use these ports, so try several.
+            # Other processes may use these ports, so try several.
             self.directory, port = directory / str(attempt), random.randrange(10_000, 30_000)
             start = f"--nodes {nodes} --base-port {port} --base-http {port + 10} --base-redis {port + 20}"
             try:
@@ -47,7 +47,7 @@ class Dev:
     def dev(self, line: str) -> None:
         self.run("dev", *line.split(), "--dir", self.directory)
 
-    def settle(self) -> None:
+    def wait_until_settled(self) -> None:
         """Waits until all nodes see each other, and all replicas agree."""
 
         def sees_all(node: str) -> bool:
@@ -55,14 +55,14 @@ class Dev:
                 "members\n"
             )
 
-        until(lambda: all(sees_all(node) for node in self.nodes))
+        wait_until(lambda: all(sees_all(node) for node in self.nodes))
         self.run("repair", "--wait")
 
     def client(self, *nodes: str, timeout: float = WAIT_MAX) -> Client:
         return Client(nodes or self.nodes, token=self.token, timeout=timeout, shuffle=False, discover=False)
 
 
-def until(condition: Callable[[], object]) -> None:
+def wait_until(condition: Callable[[], object]) -> None:
     deadline = time.monotonic() + WAIT_MAX
     while not condition():
         assert time.monotonic() < deadline
@@ -71,29 +71,29 @@ def until(condition: Callable[[], object]) -> None:
 
 @dataclass
 class Proxy:
-    """Passes requests on to a node. To those with one of `methods`, it does not pass the answer back."""
+    """Forwards requests to a node. For those with one of `methods`, `fault` replaces the response."""
 
     fault: Literal["hang up", "html", "html 200"]
     methods: tuple[str, ...] = ("GET", "PUT", "POST", "DELETE")
-    meanwhile: Callable[[], object] = lambda: None
-    """Runs after the node has answered, and before the client sees the fault."""
+    before_fault: Callable[[], object] = lambda: None
+    """Runs after the node has responded, and before the client sees the fault."""
     address: str = ""
-    spoiled: list[httpx.Request] = field(default_factory=list)
+    intercepted: list[httpx.Request] = field(default_factory=list)
 
     @contextmanager
-    def before(self, node: str) -> Iterator["Proxy"]:
+    def in_front_of(self, node: str) -> Iterator["Proxy"]:
         proxy = self
 
         class Handler(BaseHTTPRequestHandler):
             def relay(self) -> None:
                 body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
-                answer = upstream.request(
+                response = upstream.request(
                     self.command, node + self.path, headers=self.headers.items(), content=body
                 )
-                status, kind, body = answer.status_code, "application/json", answer.content
+                status, kind, body = response.status_code, "application/json", response.content
                 if self.command in proxy.methods:
-                    proxy.spoiled.append(answer.request)
-                    proxy.meanwhile()
+                    proxy.intercepted.append(response.request)
+                    proxy.before_fault()
                     if proxy.fault == "hang up":
                         return
                     status, kind, body = {
@@ -117,4 +117,4 @@ class Proxy:
                 server.shutdown()
 
     def op_ids(self) -> set[str]:
-        return {request.headers["X-Quorate-Op-Id"] for request in self.spoiled}
+        return {request.headers["X-Quorate-Op-Id"] for request in self.intercepted}

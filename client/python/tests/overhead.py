@@ -19,7 +19,7 @@ VALUE = bytes(range(32, 127))
 
 async def measure(calls: dict[str, Callable[[], object]]) -> None:
     seconds = defaultdict(list)
-    for _ in range(ROUNDS):  # In turns, so that other load on the machine slows all alike.
+    for _ in range(ROUNDS):  # Interleave the clients, so that background load affects them equally.
         for name, call in calls.items():
             began = time.process_time()
             for _ in range(CALLS):

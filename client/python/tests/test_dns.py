@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from harness import WAIT_MAX, Dev
+from harness import WAIT_MAX, DevCluster
 from quorate_client import AsyncClient, Client, Unavailable
 
 
@@ -15,7 +15,9 @@ def fail(*_: Any, **__: Any) -> None:
     raise socket.gaierror("Temporary failure")
 
 
-def test_a_known_name_needs_no_name_server(dev: Dev, key: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cached_host_name_survives_dns_failure(
+    dev: DevCluster, key: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     node = dev.nodes[0].replace("127.0.0.1", "localhost")
     released = Event()
 
@@ -35,7 +37,7 @@ def test_a_known_name_needs_no_name_server(dev: Dev, key: str, monkeypatch: pyte
     released.set()
 
 
-def test_the_error_for_an_unknown_name_mentions_dns(dev: Dev, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unresolvable_host_error_mentions_dns(dev: DevCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(socket, "getaddrinfo", fail)
     with pytest.raises(Unavailable, match="DNS cannot resolve"):
         Client("https://db.invalid", token=dev.token, timeout=1).get("default", "k")

@@ -1,4 +1,4 @@
-"""Documents as Python values. The conformance suite has what all libraries do with them."""
+"""Documents as Python values. The conformance suite covers the behaviour common to all libraries."""
 
 import math
 from copy import deepcopy
@@ -13,7 +13,7 @@ PI = "3.14159265358979323846264338"
 
 
 @pytest.mark.parametrize("bucket", ["documents", "strong"])
-def test_an_edit_rounds_no_number(db: Client, key: str, bucket: str) -> None:
+def test_edit_keeps_number_precision(db: Client, key: str, bucket: str) -> None:
     numbers = f"0.1,{PI},1E+400,{'9' * 5000}"
     db.put(bucket, key, f'{{"a":[{numbers}],"b":1,"c":{{"d":1.10,"e":1}},"z":null}}')
 
@@ -29,7 +29,7 @@ def test_an_edit_rounds_no_number(db: Client, key: str, bucket: str) -> None:
 
 
 @pytest.mark.parametrize("bucket", ["documents", "strong"])
-def test_an_edit_keeps_nulls_and_the_text_of_numbers(db: Client, key: str, bucket: str) -> None:
+def test_edit_preserves_nulls_and_number_formatting(db: Client, key: str, bucket: str) -> None:
     numbers = "1.10,1e2,-0,1e400,1e99999999999999999999"
     db.put(bucket, key, f'{{"a":{{"x":null,"y":1.50}},"n":[{numbers}],"z":1.50}}')
     db.edit(bucket, key, lambda it: it.update(b=it.pop("a")))
@@ -39,7 +39,7 @@ def test_an_edit_keeps_nulls_and_the_text_of_numbers(db: Client, key: str, bucke
     assert db.get(bucket, key).value == expected.encode()
 
 
-def test_an_edit_of_a_large_document_begins_again_if_its_field_was_changed(db: Client, key: str) -> None:
+def test_large_document_edit_retries_after_concurrent_field_change(db: Client, key: str) -> None:
     fields = {f"f{number}": 0 for number in range(200)}
     db.patch("documents", key, fields)
     seen = []
@@ -55,13 +55,13 @@ def test_an_edit_of_a_large_document_begins_again_if_its_field_was_changed(db: C
     assert db.get("documents", key).document == {**fields, "f0": None, "f1": 1}
 
 
-def test_conflicts_keep_their_digits(db: Client, key: str) -> None:
+def test_conflicts_keep_number_precision(db: Client, key: str) -> None:
     db.patch_many("documents", {key: {"n": Decimal(PI)}})
     db.patch("documents", key, '{"n":{}}', context=None)
     assert db.get("documents", key).conflicts == {"/n": [Decimal(PI)]}
 
 
-def test_shortened_responses_say_so(db: Client, key: str) -> None:
+def test_truncated_responses_report_omitted_conflicts_and_values(db: Client, key: str) -> None:
     for value in (1, 2):
         db.patch("documents", key, {"~" * 1000: {str(n): value for n in range(200)}}, context=None, w=3)
     got = db.get("documents", key)
@@ -69,15 +69,15 @@ def test_shortened_responses_say_so(db: Client, key: str) -> None:
 
     keys = [f"{key}{n}" for n in range(4)]
     for name in keys:
-        db.put("default", name, b"\x01" * 1_000_000, w=3, timeout=60)  # JSON writes each byte as six.
+        db.put("default", name, b"\x01" * 1_000_000, w=3, timeout=60)  # JSON escaping makes this 6 MB.
     results = db.put_many("default", dict.fromkeys(keys, "v"), timeout=60)
     assert {it.context for it in results if not isinstance(it, Exception) and it.values_omitted} == {None}
 
 
-def test_what_json_cannot_hold_is_refused_with_its_place(db: Client, key: str) -> None:
-    circle: list[object] = []
-    circle.append(circle)
-    for value in [math.nan, math.inf, Decimal("NaN"), b"x", {1}, {1: 2}, circle]:
+def test_patch_rejects_non_json_values_with_their_path(db: Client, key: str) -> None:
+    circular: list[object] = []
+    circular.append(circular)
+    for value in [math.nan, math.inf, Decimal("NaN"), b"x", {1}, {1: 2}, circular]:
         with pytest.raises(InvalidArgument, match="/a/b"):
             db.patch("documents", key, {"a": {"b": value}})
     with pytest.raises(InvalidArgument):

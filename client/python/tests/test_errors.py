@@ -2,8 +2,8 @@
 
 import pytest
 
-from quorate_client._answers import error_of
 from quorate_client._call import Request
+from quorate_client._responses import parse_error
 
 
 @pytest.mark.parametrize(
@@ -13,7 +13,9 @@ from quorate_client._call import Request
         {"message": "n2 is down; nothing was applied. Start it"},  # Release 0.4.0.
     ],
 )
-def test_unknown_outcome_quotes_the_last_error_without_its_outcome(fields: dict[str, str]) -> None:
-    error = Request("PUT", "/kv/b", is_unknown=True).verdict(error_of({"code": "unavailable", **fields}))
+def test_unknown_outcome_quotes_last_error_without_its_outcome(fields: dict[str, str]) -> None:
+    error = Request("PUT", "/kv/b", maybe_applied=True).final_error(
+        parse_error({"code": "unavailable", **fields})
+    )
     assert error.maybe_applied and ": n2 is down. Start it. " in str(error)
     assert error.cause_code == fields.get("cause")

@@ -1,4 +1,4 @@
-"""Nodes that die or hang, answers that are lost, and bad input."""
+"""Nodes that die or hang, responses that are lost, and bad input."""
 
 import os
 import ssl
@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from harness import WAIT_MAX, Dev, Proxy, until
+from harness import WAIT_MAX, DevCluster, Proxy, wait_until
 from quorate_client import (
     BadAnswer,
     Client,
@@ -24,7 +24,7 @@ from quorate_client import (
 WRITES = ("PUT", "POST", "DELETE")
 
 
-def test_each_write_counts_once_while_the_node_in_use_is_killed(dev: Dev, db: Client, key: str) -> None:
+def test_writes_apply_exactly_once_while_node_is_killed(dev: DevCluster, db: Client, key: str) -> None:
     done, stop = [0] * 3, Event()
 
     def write(writer: int) -> None:
@@ -40,16 +40,16 @@ def test_each_write_counts_once_while_the_node_in_use_is_killed(dev: Dev, db: Cl
     with ThreadPoolExecutor() as threads, db.lock("strong", key, lease=WAIT_MAX):
         writers = [threads.submit(write, writer) for writer in range(3)]
         try:
-            until(lambda: min(done) >= 5)
+            wait_until(lambda: min(done) >= 5)
             dev.dev("node kill n1")
             before = max(done)
-            until(lambda: min(done) >= before + 5 or any(writer.done() for writer in writers))
+            wait_until(lambda: min(done) >= before + 5 or any(writer.done() for writer in writers))
             db.put("killed", "after", "v")
             assert any(change.key == "after" for page in feed for change in page.changes)
         finally:
             stop.set()
             dev.dev("node start n1")
-    dev.settle()
+    dev.wait_until_settled()
     for writer, rounds in enumerate(done):
         writers[writer].result()
         assert db.counter("counters", f"{key}{writer}") == rounds
@@ -57,18 +57,18 @@ def test_each_write_counts_once_while_the_node_in_use_is_killed(dev: Dev, db: Cl
         assert [item.values for item in db.items("sorted", f"{key}{writer}")] == [[b"v"]] * rounds
 
 
-def test_a_node_that_hangs_is_left(dev: Dev, db: Client, key: str) -> None:
-    db.get("counters", key)  # Otherwise the client would leave the node while it asks for the time.
+def test_client_fails_over_from_unresponsive_node(dev: DevCluster, db: Client, key: str) -> None:
+    db.get("counters", key)  # Fetch the cluster time now, so that the write itself has to fail over.
     dev.dev("node pause n1")
     try:
         db.increment("counters", key, timeout=30)
     finally:
         dev.dev("node resume n1")
-    dev.settle()
+    dev.wait_until_settled()
     assert db.counter("counters", key) == 1
 
 
-def test_updates_go_on_on_both_sides_of_a_network_partition(dev: Dev, db: Client, key: str) -> None:
+def test_updates_succeed_on_both_sides_of_network_partition(dev: DevCluster, db: Client, key: str) -> None:
     db.put("default", key, "a", w=3, pw=3)
     dev.dev("cut n3")
     try:
@@ -76,13 +76,13 @@ def test_updates_go_on_on_both_sides_of_a_network_partition(dev: Dev, db: Client
         dev.client(dev.nodes[2], timeout=20).update("default", key, lambda values: values[0] + b"c", r=1, w=1)
     finally:
         dev.dev("heal")
-    dev.settle()
+    dev.wait_until_settled()
     assert sorted(db.get("default", key).values) == [b"ab", b"ac"]
 
 
 @pytest.mark.parametrize("fault", ["hang up", "html"])
-def test_a_write_whose_answer_is_lost_is_applied_once(dev: Dev, db: Client, key: str, fault: Any) -> None:
-    with Proxy(fault, WRITES).before(dev.nodes[0]) as proxy:
+def test_write_with_lost_response_is_applied_once(dev: DevCluster, db: Client, key: str, fault: Any) -> None:
+    with Proxy(fault, WRITES).in_front_of(dev.nodes[0]) as proxy:
 
         def through_proxy() -> Client:
             return dev.client(proxy.address, dev.nodes[1])
@@ -92,7 +92,7 @@ def test_a_write_whose_answer_is_lost_is_applied_once(dev: Dev, db: Client, key:
             through_proxy().increment(bucket, key, 5)
         for bucket in ("default", "strong"):
             through_proxy().update(bucket, f"{key}/update", lambda values: b"".join(values) + b"x")
-    assert len(proxy.spoiled) == 5
+    assert len(proxy.intercepted) == 5
     assert db.get("default", key, r=3).values == [b"v"]
     assert db.counter("counters", key, r=3) == db.counter("strong", key) == 5
     assert (
@@ -100,32 +100,32 @@ def test_a_write_whose_answer_is_lost_is_applied_once(dev: Dev, db: Client, key:
     )
 
 
-def test_a_proxy_that_answers_by_itself(dev: Dev, db: Client, key: str) -> None:
-    with Proxy("html 200").before(dev.nodes[0]) as proxy, dev.client(proxy.address) as behind:
+def test_proxy_html_response_gives_retryable_unknown_outcome(dev: DevCluster, db: Client, key: str) -> None:
+    with Proxy("html 200").in_front_of(dev.nodes[0]) as proxy, dev.client(proxy.address) as behind:
         with pytest.raises(BadAnswer, match="proxy"):
             behind.get("default", key)
-        proxy.spoiled.clear()
+        proxy.intercepted.clear()
         with pytest.raises(UnknownOutcome, match="proxy") as unknown:
             behind.increment("counters", key)
     assert unknown.value.maybe_applied and isinstance(unknown.value.__cause__, BadAnswer)
-    assert proxy.spoiled.pop(0).url.path == "/v1/nodes"
+    assert proxy.intercepted.pop(0).url.path == "/v1/nodes"
     assert proxy.op_ids() == {unknown.value.op_id}
-    assert [request.url.params.get("retry") for request in proxy.spoiled] == [None, "true", "true"]
+    assert [request.url.params.get("retry") for request in proxy.intercepted] == [None, "true", "true"]
     db.increment("counters", key, again=unknown.value.op_id)
     assert db.counter("counters", key, r=3) == 1
 
 
 @pytest.mark.parametrize("bucket", ["counters", "strong"])
-def test_a_retry_is_recognised_on_a_busy_key(dev: Dev, db: Client, key: str, bucket: str) -> None:
+def test_retry_on_busy_key_is_deduplicated(dev: DevCluster, db: Client, key: str, bucket: str) -> None:
     proxy = Proxy("hang up", WRITES, lambda: [db.increment(bucket, key) for _ in range(160)])
-    with proxy.before(dev.nodes[0]):
+    with proxy.in_front_of(dev.nodes[0]):
         dev.client(proxy.address, dev.nodes[1]).increment(bucket, key, 1000)
     assert db.counter(bucket, key) == 1160
 
 
 @pytest.mark.parametrize("seconds", [-600, 25])
-def test_the_wall_clock_changes_no_answer(
-    dev: Dev, db: Client, key: str, seconds: int, monkeypatch: pytest.MonkeyPatch
+def test_client_clock_skew_does_not_affect_writes(
+    dev: DevCluster, db: Client, key: str, seconds: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     db.put("latest", key, "first")
     true_ns = time.time_ns
@@ -137,23 +137,23 @@ def test_the_wall_clock_changes_no_answer(
     assert db.get("latest", key).values == [b"second"]
 
 
-def test_a_write_is_dated_anew_if_the_time_was_set_back(db: Client, key: str) -> None:
-    db._cluster.ids.heard(str(time.time_ns() // 10**6 + 60_000), time.monotonic())
+def test_write_gets_new_op_id_after_cluster_time_moves_back(db: Client, key: str) -> None:
+    db._cluster.ids.observe_time(str(time.time_ns() // 10**6 + 60_000), time.monotonic())
     assert db.increment("strong", key) == 1
 
 
-def test_a_writer_goes_on_but_not_in_a_forked_process(db: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_writer_id_is_reused_except_after_fork(db: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     ids = db._cluster.ids
-    first = ids.begin(is_dated=False)
-    ids.end(first)
-    second = ids.begin(is_dated=False)
+    first = ids.allocate(has_timestamp=False)
+    ids.release(first)
+    second = ids.allocate(has_timestamp=False)
     assert int(second, 16) == int(first, 16) + 1
-    ids.end(second)
+    ids.release(second)
     monkeypatch.setattr(os, "getpid", lambda: -1)
-    assert ids.begin(is_dated=False)[:28] != first[:28]
+    assert ids.allocate(has_timestamp=False)[:28] != first[:28]
 
 
-def test_all_nodes_down() -> None:
+def test_total_outage_raises_unavailable() -> None:
     db = Client(["http://127.0.0.1:1", "http://127.0.0.1:2"], token="t", timeout=2)
     with pytest.raises(Unavailable, match="127.0.0.1:.*refused.*Check") as down:
         db.put("default", "k", "v")
@@ -166,14 +166,14 @@ def test_all_nodes_down() -> None:
         db.put("default", "k", "v", again="01a2bf0a8242794b984a16e24c95d53f")
 
 
-def test_a_wrong_token(dev: Dev, db: Client, key: str) -> None:
+def test_invalid_token_raises_denied(dev: DevCluster, db: Client, key: str) -> None:
     with pytest.raises(Denied, match="token") as denied:
         Client(dev.nodes, token="wrong").put("default", key, "v")
     assert not denied.value.maybe_applied and db.get("default", key).values == []
 
 
 @pytest.mark.parametrize("is_valid", [False, True])
-def test_a_denied_call_is_not_retried(dev: Dev, key: str, is_valid: bool) -> None:
+def test_denied_call_is_not_retried(dev: DevCluster, key: str, is_valid: bool) -> None:
     token = dev.run("tls", "token", "--ca", dev.ca.parent, "--role", "read") if is_valid else "wrong"
     with Client(dev.nodes, token=token, timeout=WAIT_MAX) as db:
         with pytest.raises(Denied):
@@ -191,7 +191,7 @@ def test_a_denied_call_is_not_retried(dev: Dev, key: str, is_valid: bool) -> Non
         assert all(node.failed_at < 0 for node in db._cluster.nodes)
 
 
-def test_tls_trusts_only_the_given_ca(dev: Dev, key: str, tmp_path: Path) -> None:
+def test_tls_trusts_only_configured_ca(dev: DevCluster, key: str, tmp_path: Path) -> None:
     nodes = [node.replace("http:", "https:") for node in dev.nodes]
     dev.run("tls", "ca", "--out", tmp_path / "other")
     for other in (tmp_path / "other" / "ca.pem", None):
@@ -214,7 +214,7 @@ def test_tls_trusts_only_the_given_ca(dev: Dev, key: str, tmp_path: Path) -> Non
         {"nodes": "http://db:8400", "ca": __file__},
     ],
 )
-def test_a_wrong_setting_is_refused_at_once(wrong: dict[str, Any]) -> None:
+def test_constructor_rejects_invalid_settings(wrong: dict[str, Any]) -> None:
     with pytest.raises(InvalidArgument):
         Client(**{"nodes": "https://db:8400", "token": "t", **wrong})
 
@@ -235,6 +235,6 @@ def test_a_wrong_setting_is_refused_at_once(wrong: dict[str, Any]) -> None:
     ],
     ids=lambda wrong: next(iter(wrong)),
 )
-def test_a_wrong_write_is_refused(db: Client, key: str, wrong: dict[str, Any]) -> None:
+def test_put_rejects_invalid_arguments(db: Client, key: str, wrong: dict[str, Any]) -> None:
     with pytest.raises(InvalidArgument):
         db.put(**{"bucket": "default", "key": key, "value": "v", **wrong})

@@ -1,4 +1,4 @@
-"""Ctrl-C at each line, and cancellation at each wait, leave no answer, socket, turn or lock behind."""
+"""Ctrl-C at any line, or cancellation at any wait, must not leak a response, socket, permit or lock."""
 
 import asyncio
 import gc
@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from harness import WAIT_MAX, Dev
+from harness import WAIT_MAX, DevCluster
 from quorate_client import AsyncClient, Client, _drivers
 from quorate_client._steps import Step
 
@@ -20,7 +20,7 @@ LEASE = 100 * WAIT_MAX
 
 
 @pytest.fixture(autouse=True)
-def no_socket_is_left() -> Iterator[None]:
+def assert_no_socket_leak() -> Iterator[None]:
     gc.collect()
     before = len(os.listdir("/dev/fd"))
     yield
@@ -29,26 +29,26 @@ def no_socket_is_left() -> Iterator[None]:
 
 
 class Interrupter:
-    """Raises `KeyboardInterrupt` at the first line of the library that it has not struck in this stage."""
+    """Raises `KeyboardInterrupt` at the first library line not yet interrupted in the current stage."""
 
     def __init__(self) -> None:
-        self.struck: set[object] = set()
+        self.interrupted: set[object] = set()
         self.stage = ""
 
     def __call__(self, frame: FrameType, event: str, _: object) -> Any:
         code = frame.f_code
         if "quorate_client" not in code.co_filename:
             return None
-        if code.co_name in ("_take", "_release") and code.co_qualname.startswith("Lock"):
+        if code.co_name in ("_try_acquire", "_release") and code.co_qualname.startswith("Lock"):
             self.stage = code.co_name
         point = self.stage, code, frame.f_lineno
-        if event == "line" and point not in self.struck:
-            self.struck.add(point)
+        if event == "line" and point not in self.interrupted:
+            self.interrupted.add(point)
             raise KeyboardInterrupt
         return self
 
 
-def test_ctrl_c_at_any_line(dev: Dev, key: str) -> None:
+def test_keyboard_interrupt_at_any_line_leaks_nothing(dev: DevCluster, key: str) -> None:
     interrupter = Interrupter()
     with Client(dev.nodes, token=dev.token, timeout=WAIT_MAX, max_connections=1) as db:
         for number in itertools.count():
@@ -65,13 +65,13 @@ def test_ctrl_c_at_any_line(dev: Dev, key: str) -> None:
                 assert not db.get("strong", name)
             finally:
                 sys.settrace(None)
-    assert number == len(interrupter.struck) > 500
+    assert number == len(interrupter.interrupted) > 500
 
 
 @pytest.mark.parametrize("is_late", [False, True])
 @pytest.mark.parametrize("is_repeated", [False, True])
-def test_cancellation_at_any_wait(
-    dev: Dev, key: str, is_repeated: bool, is_late: bool, monkeypatch: pytest.MonkeyPatch
+def test_cancellation_at_any_wait_leaks_nothing(
+    dev: DevCluster, key: str, is_repeated: bool, is_late: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     suspend = _drivers._suspend
     waits_left = 0
@@ -83,7 +83,7 @@ def test_cancellation_at_any_wait(
             waits_left -= 1
             if waits_left == 0 or (is_repeated and waits_left < 0):
                 if is_late:
-                    await suspend(step)  # The node has applied the request, but its answer is unread.
+                    await suspend(step)  # The node has applied the request, but its response is unread.
                 holder.cancel()
                 await asyncio.sleep(0)
         return await suspend(step)

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from harness import WAIT_MAX, Dev, until
+from harness import WAIT_MAX, DevCluster, wait_until
 from quorate_client import (
     AsyncClient,
     Client,
@@ -25,7 +25,9 @@ from quorate_client import (
 )
 
 
-def test_the_readme_runs(dev: Dev, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_library_readme_example_runs(
+    dev: DevCluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     readme = (Path(__file__).parents[1] / "README.md").read_text()
     code = readme.split("```python")[1].split("```")[0]
     code = re.sub(r"http://127.0.0.1:840(\d)", lambda port: dev.nodes[int(port[1])], code)
@@ -34,7 +36,7 @@ def test_the_readme_runs(dev: Dev, monkeypatch: pytest.MonkeyPatch, tmp_path: Pa
     exec(code + "assert got.values == [b'eggs,milk'] and newest == of_tea != []", {})
 
 
-def test_the_lines_in_the_projects_readme_run(dev: Dev, db: Client) -> None:
+def test_project_readme_example_runs(dev: DevCluster, db: Client) -> None:
     readme = (Path(__file__).parents[3] / "README.md").read_text()
     code = readme.split("```python")[1].split("```")[0].replace("quorate-dev", str(dev.directory))
     code = re.sub(r"http://127.0.0.1:840(\d)", lambda port: dev.nodes[int(port[1])], code)
@@ -44,7 +46,7 @@ def test_the_lines_in_the_projects_readme_run(dev: Dev, db: Client) -> None:
     assert db.get("users", "anna").document == {"name": "Anna", "city": "Paris"}
 
 
-def test_siblings_stay_until_a_write_has_seen_them(db: Client, key: str) -> None:
+def test_siblings_remain_until_covered_by_write_context(db: Client, key: str) -> None:
     assert db.get("default", key).values == []
     first = db.put("default", key, "a")
     assert uuid.UUID(first.op_id).version == 8
@@ -59,7 +61,7 @@ def test_siblings_stay_until_a_write_has_seen_them(db: Client, key: str) -> None
 
 
 @pytest.mark.parametrize("name", [b".", b"..", b"a/../b", b"a b+c?d#e%2F&f=", b"\xff\x00", "é".encode()])
-def test_keys_and_values_are_any_bytes(db: Client, name: bytes) -> None:
+def test_binary_keys_and_values_round_trip(db: Client, name: bytes) -> None:
     db.put("sorted", name, name, sort=name)
     [item] = db.items("sorted", name, prefix=name)
     assert item.value == name
@@ -68,7 +70,7 @@ def test_keys_and_values_are_any_bytes(db: Client, name: bytes) -> None:
 
 
 @pytest.mark.parametrize("bucket", ["default", "latest", "strong", "counters"])
-def test_a_delete_needs_no_context(db: Client, bucket: str, key: str) -> None:
+def test_delete_works_without_context(db: Client, bucket: str, key: str) -> None:
     db.delete(bucket, key)
     if bucket == "counters":
         db.increment(bucket, key)
@@ -80,18 +82,18 @@ def test_a_delete_needs_no_context(db: Client, bucket: str, key: str) -> None:
 
 
 @pytest.mark.parametrize("bucket", ["default", "strong"])
-def test_a_condition_refuses_a_key_that_has_changed(db: Client, bucket: str, key: str) -> None:
+def test_conditional_write_conflicts_after_key_changes(db: Client, bucket: str, key: str) -> None:
     missing = db.get(bucket, key)
     db.put(bucket, key, "first", if_absent=True)
-    with pytest.raises(Conflict) as refused:
+    with pytest.raises(Conflict) as rejected:
         db.put(bucket, key, "second", if_match=missing)
-    assert not refused.value.maybe_applied
+    assert not rejected.value.maybe_applied
     db.delete(bucket, key, if_match=db.get(bucket, key))
     db.update(bucket, key, lambda values: f"{len(values)} before")
     assert db.get(bucket, key).value == b"0 before"
 
 
-def test_an_update_merges_again_if_a_writer_comes_between(db: Client, key: str) -> None:
+def test_update_merges_again_after_concurrent_write(db: Client, key: str) -> None:
     def merge(values: list[bytes]) -> bytes:
         if not values:
             db.put("strong", key, "a")
@@ -102,7 +104,9 @@ def test_an_update_merges_again_if_a_writer_comes_between(db: Client, key: str) 
     assert db.get("strong", key).value == b"abc"
 
 
-def test_sets_and_ranges(db: Client, key: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_set_members_are_listed_by_range_across_pages(
+    db: Client, key: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("quorate_client._ranges.PAGE_MAX", 2)
     for member in "abcdefa":
         db.add("sorted", key, member)
@@ -112,7 +116,7 @@ def test_sets_and_ranges(db: Client, key: str, monkeypatch: pytest.MonkeyPatch) 
     assert [item.sort for item in db.items("sorted", key, start="b", stop="e")] == list("bd")
 
 
-def test_buckets_and_indexes(db: Client) -> None:
+def test_buckets_and_indexes_can_be_created_queried_and_dropped(db: Client) -> None:
     assert db.put_bucket("people", mode="lww")["mode"] == "lww"
     db.put_bucket("people", ttl=3600)
     assert db.get_bucket("people")["ttl_ms"] == 3_600_000
@@ -134,7 +138,7 @@ def test_buckets_and_indexes(db: Client) -> None:
 
 
 @pytest.mark.parametrize("bucket", ["default", "strong"])
-def test_renewing_keeps_the_value_and_its_content_type(db: Client, bucket: str, key: str) -> None:
+def test_renew_keeps_value_and_content_type(db: Client, bucket: str, key: str) -> None:
     with pytest.raises(NotFound):
         db.renew(bucket, key, 7200)
     db.put(bucket, key, "<p>", ttl=3600, content_type="text/html")
@@ -145,7 +149,7 @@ def test_renewing_keeps_the_value_and_its_content_type(db: Client, bucket: str, 
     assert before.expires_at and after.expires_at and after.expires_at > before.expires_at
 
 
-def test_waiting(db: Client, key: str) -> None:
+def test_wait_returns_change_or_none_on_timeout(db: Client, key: str) -> None:
     assert db.wait("default", key, seconds=0.05) is None
     with ThreadPoolExecutor() as threads:
         waiter = threads.submit(db.wait, "default", key, seconds=WAIT_MAX)
@@ -158,7 +162,7 @@ def test_waiting(db: Client, key: str) -> None:
     assert gone is not None and not gone
 
 
-def test_a_copy_follows_the_feed_through_a_resync(db: Client) -> None:
+def test_feed_consumer_stays_consistent_through_resync(db: Client) -> None:
     rows: dict[str, bytes | None] = {}
     old: set[str] = set()
 
@@ -198,7 +202,7 @@ def test_a_copy_follows_the_feed_through_a_resync(db: Client) -> None:
     assert {name for name, value in rows.items() if value} == {"z"}
 
 
-def test_holders_of_a_lock_take_turns_with_rising_tokens(db: Client, key: str) -> None:
+def test_lock_is_exclusive_and_fencing_tokens_increase(db: Client, key: str) -> None:
     tokens = []
 
     def hold(_: int) -> None:
@@ -212,20 +216,20 @@ def test_holders_of_a_lock_take_turns_with_rising_tokens(db: Client, key: str) -
     assert tokens == sorted(tokens) and len(set(tokens)) == 6
 
 
-def test_a_lock_is_renewed_and_its_loss_is_noticed(db: Client, key: str) -> None:
+def test_lock_renews_and_detects_loss(db: Client, key: str) -> None:
     with pytest.raises(LockLost), db.lock("strong", key, lease=18, holder="anna") as lock:
         with pytest.raises(Conflict, match="anna"), db.lock("strong", key, wait=0):
             pass
-        until(lambda: db.get("strong", key).version != lock.token)
+        wait_until(lambda: db.get("strong", key).version != lock.token)
         assert db.get("strong", key).value == b"anna", "the version has changed by a renewal"
         db.put("strong", key, "ben")
-        until(lambda: not lock.held)
+        wait_until(lambda: not lock.held)
     assert db.get("strong", key).value == b"ben"
     with pytest.raises(InvalidArgument, match="strong"), db.lock("default", key):
         pass
 
 
-def test_the_async_client(dev: Dev, key: str) -> None:
+def test_async_client_supports_failover_waits_and_locks(dev: DevCluster, key: str) -> None:
     async def run() -> None:
         nodes = ["http://127.0.0.1:1", *dev.nodes]
         async with AsyncClient(nodes, token=dev.token, timeout=WAIT_MAX, shuffle=False) as db:
@@ -245,18 +249,18 @@ def test_the_async_client(dev: Dev, key: str) -> None:
     asyncio.run(run())
 
 
-def test_both_clients_have_the_same_methods() -> None:
+def test_sync_and_async_clients_have_same_methods() -> None:
     differing = set(vars(Client)) ^ set(vars(AsyncClient))
     assert {name for name in differing if not name.startswith("_")} == {"close", "aclose"}
 
 
 @pytest.mark.parametrize("bucket", ["default", "latest", "counters", "strong"])
-def test_a_key_that_was_never_written_can_be_deleted(db: Client, bucket: str, key: str) -> None:
+def test_delete_of_missing_key_succeeds(db: Client, bucket: str, key: str) -> None:
     db.delete(bucket, key)
     assert db.get(bucket, key).values == []
 
 
-def test_no_batch_is_too_long_for_nginx(db: Client, key: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_batches_stay_below_nginx_body_limit(db: Client, key: str, monkeypatch: pytest.MonkeyPatch) -> None:
     exchange = db._cluster.exchange
 
     def checked(node: Any, message: Any, deadline: Any) -> Any:

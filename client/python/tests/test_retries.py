@@ -1,4 +1,4 @@
-"""The load that retries cause. Time is simulated, and a script plays the nodes."""
+"""The load that retries cause, with a simulated clock and scripted nodes."""
 
 import json
 import time
@@ -7,15 +7,15 @@ from dataclasses import dataclass, field
 import pytest
 
 from quorate_client import Client, Got, Unavailable, UnknownOutcome, _drivers
-from quorate_client._errors import coded
+from quorate_client._errors import with_code
 from quorate_client._http import Address, Deadline, Reply
-from quorate_client._pool import Pool
+from quorate_client._pool import ConnectionPool
 from quorate_client._steps import Pause, Step, Steps
 
 
 @dataclass
-class World:
-    """The node `given` refuses reads for a time. It names other nodes, which never answer."""
+class FakeCluster:
+    """The node `given` rejects reads for a while. It lists other nodes, which never respond."""
 
     now: float = 0
     overloaded_until: float = 0
@@ -29,8 +29,8 @@ class World:
 
     def exchange(self, address: Address, request: bytes, deadline: Deadline, _: float) -> Steps[Reply]:
         if address.host != "given":
-            yield Pause(deadline.left())
-            raise coded(UnknownOutcome("timed out"), "no_answer")
+            yield Pause(deadline.remaining())
+            raise with_code(UnknownOutcome("timed out"), "no_answer")
         if request.startswith(b"GET /v1/nodes"):
             nodes = [{"site": "eu", "http": f"other{number}:1"} for number in range(self.others)]
             return Reply(200, {b"x-quorate-site": b"eu"}, json.dumps({"nodes": nodes}).encode())
@@ -38,65 +38,67 @@ class World:
         if request.startswith(b"POST /kv/_batch"):
             operations = json.loads(request.partition(b"\r\n\r\n")[2])["operations"]
             needed = len(operations) * self.seconds_per_key
-            if needed > deadline.left():
-                yield Pause(deadline.left())
-                raise coded(UnknownOutcome("timed out"), "no_answer")
+            if needed > deadline.remaining():
+                yield Pause(deadline.remaining())
+                raise with_code(UnknownOutcome("timed out"), "no_answer")
             yield Pause(needed)
             results = [{"key_base64": it["key_base64"], "siblings": []} for it in operations]
             return Reply(200, {}, json.dumps({"results": results}).encode())
         if self.now >= self.overloaded_until:
             return Reply(404, {}, b'{"key": "k", "siblings": []}')
-        refusal = b'{"error": {"code": "overloaded", "message": "busy"}}'
-        return Reply(503, {b"retry-after": self.retry_after}, refusal)
+        rejection = b'{"error": {"code": "overloaded", "message": "busy"}}'
+        return Reply(503, {b"retry-after": self.retry_after}, rejection)
 
 
 @pytest.fixture
-def world(monkeypatch: pytest.MonkeyPatch) -> World:
-    world = World()
-    monkeypatch.setattr(time, "monotonic", lambda: world.now)
-    monkeypatch.setattr(_drivers, "_block", world.wait)
-    monkeypatch.setattr(Pool, "exchange", world.exchange)
-    return world
+def cluster(monkeypatch: pytest.MonkeyPatch) -> FakeCluster:
+    cluster = FakeCluster()
+    monkeypatch.setattr(time, "monotonic", lambda: cluster.now)
+    monkeypatch.setattr(_drivers, "_block", cluster.wait)
+    monkeypatch.setattr(ConnectionPool, "exchange", cluster.exchange)
+    return cluster
 
 
-def test_the_budget_bounds_the_retries_but_fails_no_call(world: World) -> None:
+def test_retry_budget_limits_retries_without_failing_calls(cluster: FakeCluster) -> None:
     db = Client("http://given", token="t")
-    world.overloaded_until = 1000
+    cluster.overloaded_until = 1000
     for _ in range(500):
         with pytest.raises(Unavailable, match="busy"):
             db.get("b", "k", timeout=0.05)
-    assert 100 < len(world.attempts) - 500 <= 100 + 10 * world.now
-    world.overloaded_until = world.now + 2
+    assert 100 < len(cluster.attempts) - 500 <= 100 + 10 * cluster.now
+    cluster.overloaded_until = cluster.now + 2
     assert db.get("b", "k").key == "k"
 
 
-def test_a_retry_waits_as_long_as_the_node_asks(world: World) -> None:
-    world.overloaded_until = 5
-    world.retry_after = b"3"
+def test_retry_honours_retry_after(cluster: FakeCluster) -> None:
+    cluster.overloaded_until = 5
+    cluster.retry_after = b"3"
     Client("http://given", token="t").get("b", "k")
-    assert [int(at) for at in world.attempts] == [0, 3, 6]
+    assert [int(at) for at in cluster.attempts] == [0, 3, 6]
 
 
-def test_a_batch_that_times_out_is_split(world: World) -> None:
-    world.seconds_per_key = 6
+def test_batch_is_split_after_timeout(cluster: FakeCluster) -> None:
+    cluster.seconds_per_key = 6
     keys = [str(number) for number in range(200)]
     results = Client("http://given", token="t").get_many("b", keys)
     assert [isinstance(got, Got) and got.key for got in results] == keys
 
 
 @pytest.mark.parametrize(("timeout", "seconds_max"), [(None, 41), (10, 11)])
-def test_splitting_ends_if_no_node_answers(world: World, timeout: int | None, seconds_max: int) -> None:
-    world.seconds_per_key = 1000
+def test_batch_splitting_stops_if_no_node_responds(
+    cluster: FakeCluster, timeout: int | None, seconds_max: int
+) -> None:
+    cluster.seconds_per_key = 1000
     results = Client("http://given", token="t").get_many("b", ["k"] * 1000, timeout=timeout)
     assert [type(error) for error in results] == [Unavailable] * 1000
-    assert world.now < seconds_max
+    assert cluster.now < seconds_max
 
 
-def test_discovered_nodes_out_of_reach_fail_no_call(world: World) -> None:
+def test_unreachable_discovered_nodes_do_not_fail_calls(cluster: FakeCluster) -> None:
     db = Client("http://given", token="t")
-    world.others = 50
-    world.overloaded_until = 1
+    cluster.others = 50
+    cluster.overloaded_until = 1
     assert db.get("b", "k").key == "k"
-    recovered = world.now
+    recovered = cluster.now
     db.get("b", "k")
-    assert world.now == recovered > 3
+    assert cluster.now == recovered > 3

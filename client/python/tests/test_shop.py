@@ -5,19 +5,19 @@ from collections.abc import Iterator
 import pytest
 
 import shop
-from harness import Dev
+from harness import DevCluster
 from quorate_client import Unavailable
 from shop import Shop
 
 
 @pytest.fixture(scope="module")
-def dev(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Dev]:
-    dev = Dev(tmp_path_factory.mktemp("shop"), nodes=3)
+def dev(tmp_path_factory: pytest.TempPathFactory) -> Iterator[DevCluster]:
+    dev = DevCluster(tmp_path_factory.mktemp("shop"), nodes=3)
     yield dev
     dev.dev("stop")
 
 
-def test_every_order_and_every_like_outlasts_a_network_partition(dev: Dev) -> None:
+def test_shop_orders_and_likes_survive_network_partition(dev: DevCluster) -> None:
     db = dev.client(*dev.nodes[:2])
     shop.install(db)
     west, east = Shop(db), Shop(dev.client(dev.nodes[2]), quorum=1)
@@ -32,7 +32,7 @@ def test_every_order_and_every_like_outlasts_a_network_partition(dev: Dev) -> No
     anna = west.log_in("anna@example.org")
     buy(west, anna, "tea", 1)
     shop.work(db, until_current=True)
-    dev.settle()
+    dev.wait_until_settled()
 
     dev.dev("cut n3")
     again = east.log_in("anna@example.org")
@@ -49,7 +49,7 @@ def test_every_order_and_every_like_outlasts_a_network_partition(dev: Dev) -> No
         pass
 
     dev.dev("heal")
-    dev.settle()
+    dev.wait_until_settled()
     for side in (west, east):
         assert side.orders(again) == sorted(placed.items(), reverse=True)
         assert side.likes("tea") == len(placed) == 7
@@ -63,7 +63,7 @@ def test_every_order_and_every_like_outlasts_a_network_partition(dev: Dev) -> No
         west.cart(anna)
 
 
-def test_the_demonstration_runs(dev: Dev, capsys: pytest.CaptureFixture[str]) -> None:
+def test_shop_example_runs(dev: DevCluster, capsys: pytest.CaptureFixture[str]) -> None:
     shop.main(dev.token, *dev.nodes)
     printed = capsys.readouterr().out
     assert "cart: {'milk': 1, 'tea': 2}" in printed and "sold today: {" in printed

@@ -1,4 +1,4 @@
-# Three nodes on one machine. Certificates once, then the cluster, then anything:
+# Three nodes on one machine. Create the certificates once, start the cluster, and then run any command:
 #
 #   docker compose run --rm ca tls ca --out /pki --cluster-name compose
 #   for n in n1 n2 n3; do docker compose run --rm ca tls node --ca /pki --host $n --name $n --out /$n; done
@@ -10,7 +10,7 @@
 
 x-node: &node
   image: quorate:0.4.0
-  user: "0:0" # owns new volumes
+  user: "0:0" # new volumes belong to root
   restart: unless-stopped
   stop_grace_period: 30s
 

@@ -1,5 +1,5 @@
 image:
-  # Where you have pushed the image of a release.
+  # The repository to which you pushed the release image.
   repository: quorate
   # The chart's appVersion if empty.
   tag: ""
@@ -8,11 +8,11 @@ image:
 # The number of nodes. README.md says how to change it.
 replicas: 3
 
-# These four describe how the cluster was founded. Never change them afterwards.
-# The number of nodes at the first installation.
+# The next four values are fixed when the cluster is bootstrapped. Never change them afterwards.
+# The number of initial members: the nodes of the first installation.
 founders: 3
 partitions: 256
-# Values of the label zoneLabel, such as [eu-west-1a, eu-west-1b, eu-west-1c]. The nodes go to them in turn.
+# Values of the label zoneLabel, such as [eu-west-1a, eu-west-1b, eu-west-1c], assigned round-robin.
 zones: []
 zoneLabel: topology.kubernetes.io/zone
 
@@ -24,20 +24,20 @@ storage:
   # The default class if empty.
   className: ""
 
-# A node uses half of the limit of memory, unless `settings` has `memory`. It needs at least 512 MiB.
+# A node uses half of the memory limit, unless `settings` sets `memory`. It needs at least 512 MiB.
 resources:
-  requests: { cpu: 500m } # Kubernetes requests the limit of memory
+  requests: { cpu: 500m } # the memory request defaults to the limit
   limits: { memory: 2Gi }
 
 # Serve Redis clients on port 6379.
 redis: false
 # Let Redis clients run Lua scripts, as libraries for locks and rate limits do.
 redisScripts: true
-# Take tokens without TLS, for a service mesh or an Ingress that ends TLS.
+# Accept tokens without TLS, for a service mesh or an Ingress that terminates TLS.
 plaintext: false
 # Set this for one start, after restoring the volumes of all pods from snapshots.
 fromSnapshot: false
-# The name of a running pod, through which a founder that has lost its volume rejoins. See README.md.
+# The name of a running pod through which an initial member rejoins after losing its volume. See README.md.
 rejoinVia: ""
 # Set this for one start, to reject a claim that a pod belongs to an earlier cluster.
 keepCluster: false

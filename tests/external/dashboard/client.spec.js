@@ -14,7 +14,7 @@ const server = createServer(({ url }, response) => {
 test.beforeAll(() => once(server.listen(0, "127.0.0.1"), "listening"));
 test.afterAll(() => server.close().closeAllConnections());
 
-test("the client runs in Chromium, from another origin", async ({ dev, page }) => {
+test("JavaScript client works cross-origin in Chromium", async ({ dev, page }) => {
   await dev.start("--http-origins", "*");
   await dev.run("bucket create strong --mode strong");
   await page.goto(`http://127.0.0.1:${server.address().port}`);

@@ -5,7 +5,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { expect } from "@playwright/test";
 import { test } from "./fixtures.js";
 
-test("the page follows nodes that are killed and restarted", async ({ dev, page, ui }) => {
+test("dashboard shows node failures and restarts", async ({ dev, page, ui }) => {
   await dev.start();
   await ui.open();
   expect(await page.evaluate(() => location.hash), "the token is removed from the URL").toBe("");
@@ -44,7 +44,7 @@ test("the page follows nodes that are killed and restarted", async ({ dev, page,
   await ui.summary("All 3 nodes up");
 });
 
-test("quarantined records are shown with the command that lists them", async ({ dev, ui }) => {
+test("quarantine notice shows the salvage command", async ({ dev, ui }) => {
   await dev.start();
   await dev.run("put default k first");
   // From epoch 2 on, the ring records the ids of the data directories.
@@ -64,7 +64,7 @@ test("quarantined records are shown with the command that lists them", async ({ 
   await ui.shows("#notices", "quorate salvage n3");
 });
 
-test("a key is located by keyboard, for screen readers and on a phone", async ({ dev, page, ui }) => {
+test("key lookup works by keyboard, with screen readers and on phones", async ({ dev, page, ui }) => {
   await dev.start();
   for (const value of ["one", "another"]) await dev.run("put default", "a/b c", value);
   await ui.open();
@@ -95,7 +95,7 @@ test("a key is located by keyboard, for screen readers and on a phone", async ({
   await expect.poll(ui.scrollsSideways).toBe(false);
 });
 
-test("the page asks for a token, and explains why one is rejected", async ({ dev, page, ui }) => {
+test("token prompt explains why a token is rejected", async ({ dev, page, ui }) => {
   await dev.start();
   await page.goto(dev.url(2));
   await expect(page.locator("#ask-token")).toBeVisible();
@@ -111,7 +111,7 @@ test("the page asks for a token, and explains why one is rejected", async ({ dev
   await expect(page.locator("#ask-token")).toBeHidden();
 });
 
-test("the page follows a ring change from staging to completion", async ({ dev, page, ui }) => {
+test("ring change is shown from staging to completion", async ({ dev, page, ui }) => {
   await dev.start();
   await ui.open();
   await dev.run("dev add --dir quorate-dev");
@@ -129,7 +129,7 @@ test("the page follows a ring change from staging to completion", async ({ dev, 
   await ui.counts("#ring .moving", 0);
 });
 
-test("only an admin sees slow and large keys, and they are escaped", async ({ dev, page, ui }) => {
+test("slow and large keys are escaped and shown only to admins", async ({ dev, page, ui }) => {
   await dev.start();
   await dev.run("dev node kill 3");
   await expect(dev.through(1, "get default lost --pr 3 --timeout 2s")).rejects.toThrow();
@@ -145,10 +145,10 @@ test("only an admin sees slow and large keys, and they are escaped", async ({ de
   await ui.summary("2 of 3 nodes up");
 });
 
-test("a hundred nodes are summarised", async ({ dev, page, ui }) => {
+test("100-node cluster is shown in summarised form", async ({ dev, page, ui }) => {
   await dev.start();
   await ui.open();
-  await page.evaluate(`(() => { ${readFileSync(new URL("crowd.js", import.meta.url))} })()`);
+  await page.evaluate(`(() => { ${readFileSync(new URL("large-cluster.js", import.meta.url))} })()`);
   await ui.summary("90 of 100 nodes up");
   await ui.counts("#sync tbody tr", 9);
   await ui.shows("#notices", "10 nodes are down: n10, n20");

@@ -26,9 +26,9 @@ async function batch(via, bucket, operations) {
 const expectSize = (page, bucket, cells) =>
   expect(page.locator(`#buckets [data-bucket=${bucket}] td`)).toHaveText(cells);
 
-test("a new page shows the past load of other nodes, even a dead one", async ({ dev, page, ui }) => {
+test("load charts include the history of other nodes, even dead ones", async ({ dev, page, ui }) => {
   await dev.start();
-  // Load reports go only to connected peers, so wait until n1 has been reaching them.
+  // Load reports go only to connected peers, so wait until n1 has reports from all nodes.
   await ui.open();
   await ui.counts("#by-node li", 3);
   await ui.counts("#by-node .warn", 0);
@@ -62,7 +62,7 @@ test("a new page shows the past load of other nodes, even a dead one", async ({ 
   await ui.shows("#load-gaps", "its requests are missing");
 });
 
-test("buckets have sizes, and lead to keys, items and siblings", async ({ dev, page, ui }) => {
+test("bucket browser shows sizes, keys, items and siblings", async ({ dev, page, ui }) => {
   await dev.start();
   await dev.run("bucket create orders --sorted");
   await ui.open();
@@ -114,7 +114,7 @@ test("buckets have sizes, and lead to keys, items and siblings", async ({ dev, p
   await ui.shows("#value", "[1.10,1e999]");
 });
 
-test("hostile keys and values are shown as text, and fit a phone", async ({ dev, page, ui }) => {
+test("hostile keys and values are escaped and fit a phone screen", async ({ dev, page, ui }) => {
   await dev.start();
   await page.setViewportSize({ width: 360, height: 740 });
   await ui.open();
@@ -150,7 +150,7 @@ test("hostile keys and values are shown as text, and fit a phone", async ({ dev,
   expect(await page.locator("body img, body script").count()).toBe(0);
 });
 
-test("a scoped reader sees the cluster, but only its own buckets", async ({ dev, page, ui }) => {
+test("scoped token shows the cluster but only permitted buckets", async ({ dev, page, ui }) => {
   await dev.start("--nodes", "1");
   await dev.run("bucket create shop");
   await dev.run("bucket create secret");

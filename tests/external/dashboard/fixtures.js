@@ -33,7 +33,7 @@ async function reservePorts() {
 }
 
 /** A cluster in a temporary directory. Its nodes are numbered from 1. */
-class Dev {
+class DevCluster {
   dir = mkdtempSync(join(tmpdir(), "quorate-browser-"));
 
   constructor(firstPort) {
@@ -84,7 +84,7 @@ class Dev {
 export const test = base.extend({
   dev: async ({}, use, { errors }) => {
     const { first, reservation } = await reservePorts();
-    const dev = new Dev(first);
+    const dev = new DevCluster(first);
     await use(dev);
     if (errors.length > 0) dev.printLogs();
     if (existsSync(dev.path("client.toml"))) await dev.run("dev stop");

@@ -14,7 +14,7 @@ const KEYS = [
 
 /** Runs in the page, and defines the globals that the tests use there. */
 function defineGlobals({ token, node, proxies }) {
-  const ask = (url, headers, more) =>
+  const call = (url, headers, more) =>
     fetch(url, { headers: { Authorization: `Bearer ${token}`, ...headers }, ...more });
   const follow = (url, from) => {
     const source = new EventSource(`${url}/feed/default?from=${from}&token=${token}`);
@@ -25,7 +25,7 @@ function defineGlobals({ token, node, proxies }) {
     source.addEventListener("snapshot", () => seen.snapshots++);
     return seen;
   };
-  Object.assign(window, { node, proxies, ask, follow });
+  Object.assign(window, { node, proxies, call, follow });
 }
 
 const test = base.extend({
@@ -73,23 +73,23 @@ async function checkLibraries(dev, proxies) {
 
 /** Runs in the page. */
 async function conditionalRequests(url) {
-  const put = (body, headers) => ask(url, headers, { method: "PUT", body });
+  const put = (body, headers) => call(url, headers, { method: "PUT", body });
   await put("old");
-  const tag = (await ask(url)).headers.get("ETag");
-  const waiter = ask(`${url}&wait=10m`, { "If-None-Match": tag });
+  const tag = (await call(url)).headers.get("ETag");
+  const waiter = call(`${url}&wait=10m`, { "If-None-Match": tag });
   return [
     tag.startsWith("W/"),
-    (await ask(url, { "If-None-Match": tag })).status,
+    (await call(url, { "If-None-Match": tag })).status,
     (await put("new", { "If-Match": tag })).status,
     (await put("late", { "If-Match": tag })).status,
     await (await waiter).text(),
   ];
 }
 
-test("keys, long polls and the dashboard pass through each proxy", async ({ dev, page, ui, proxies }) => {
+test("proxies pass special keys, long polls and the dashboard", async ({ dev, page, ui, proxies }) => {
   // These polls ask to wait longer than the proxies' timeouts. They run while the rest is checked.
   await page.evaluate(() => {
-    window.polls = proxies.map(async (url) => (await ask(`${url}/kv/default?key=never&wait=10m`)).status);
+    window.polls = proxies.map(async (url) => (await call(`${url}/kv/default?key=never&wait=10m`)).status);
   });
   await checkLibraries(dev, proxies);
 
@@ -110,7 +110,7 @@ test("keys, long polls and the dashboard pass through each proxy", async ({ dev,
   expect(nginxAccessLog(dev), "the dashboard keeps its path prefix").not.toMatch(/GET \/(v1\/|metrics)/);
 });
 
-test("only a page of an allowed origin can read a response", async ({ dev, page, proxies }) => {
+test("CORS lets only allowed origins read responses", async ({ dev, page, proxies }) => {
   const read = () => page.evaluate(async (url) => (await fetch(url)).ok, `${dev.url(1)}/health/live`);
   expect(await read()).toBe(true);
   // Unlike the dashboard, nginx's error page has no content security policy that would block the request.
@@ -118,7 +118,7 @@ test("only a page of an allowed origin can read a response", async ({ dev, page,
   await expect(read()).rejects.toThrow("Failed to fetch");
 });
 
-test("an EventSource resumes after a kill, a drain and an overload", async ({ dev, page, proxies }) => {
+test("EventSource resumes after node kill, drain and overload", async ({ dev, page, proxies }) => {
   const until = (condition, argument) => expect.poll(() => page.evaluate(condition, argument)).toBe(true);
   const untilAllFeedsHave = (key) => until((key) => feeds.every(({ keys }) => keys.includes(key)), key);
   const put = (key) => expect(() => dev.through(2, `put default ${key} v`)).toPass();
@@ -146,15 +146,15 @@ test("an EventSource resumes after a kill, a drain and an overload", async ({ de
     socket.write(`GET /kv/default/never?wait=10m HTTP/1.1\r\n${headers}\r\n`);
     return socket;
   };
-  const isRejected = async () => (await ask(`${node}/kv/default/never?wait=1ms`)).headers.has("Retry-After");
-  const crowd = [];
+  const isRejected = async () => (await call(`${node}/kv/default/never?wait=1ms`)).headers.has("Retry-After");
+  const pollSockets = [];
   await expect(async () => {
-    crowd.push(...range(0, 50).map(startPoll));
+    pollSockets.push(...range(0, 50).map(startPoll));
     expect(await page.evaluate(isRejected)).toBe(true);
   }).toPass({ intervals: [100] });
   await page.evaluate(() => feeds.push(follow(node, "")));
   await until(() => feeds.at(-1).errors.includes("overloaded"));
   await put("overloaded");
-  for (const socket of crowd) socket.destroy();
+  for (const socket of pollSockets) socket.destroy();
   await untilAllFeedsHave("overloaded");
 });

@@ -73,29 +73,29 @@ def check_manifests():
     assert policies(render("networkPolicy.enabled=false")) == []
     zones = ["zones={a,a}", "zones={a,b,c,d}"]
     for wrong in ["replicas=2", "replicaCount=5", "partitions=100", "storage.size=20GB", *zones]:
-        refused = subprocess.run(["helm", "template", CHART, "--set", wrong], capture_output=True)
-        assert refused.returncode != 0, wrong
+        result = subprocess.run(["helm", "template", CHART, "--set", wrong], capture_output=True)
+        assert result.returncode != 0, wrong
 
 
-def follow(block, cluster):
+def run_readme_block(block, cluster):
     """Runs the `quorate` commands of a block of the README. The test's cluster stands in for kubectl."""
     text = re.findall(r"```sh\n(.*?)```", (CHART / "README.md").read_text(), re.DOTALL)[block]
     for line in text.replace("\\\n", "").splitlines():
         command, _, kubectl = line.partition(" | ")
         if command.startswith("quorate "):
-            said = output("bash", "-c", QUORATE + command.removeprefix("quorate"))
+            printed = output("bash", "-c", QUORATE + command.removeprefix("quorate"))
             if kubectl:
-                kubernetes_validate.validate(json.loads(said), "1.35", strict=True)
-                cluster.apply([json.loads(said)])
+                kubernetes_validate.validate(json.loads(printed), "1.35", strict=True)
+                cluster.apply([json.loads(printed)])
 
 
 def quorate(line):
-    """Returns the answer of the command line. Raises an OSError if it fails, so that it can be polled."""
+    """Runs a command and returns its JSON output. Raises OSError on failure, so that it can be polled."""
     command = [QUORATE, "--profile", "cluster/client.toml", "--output", "json", *line.split()]
-    ended = subprocess.run(command, capture_output=True, text=True)
-    if ended.returncode != 0:
-        raise OSError(f"{line}: {ended.stdout}{ended.stderr}")
-    return json.loads(ended.stdout)
+    process = subprocess.run(command, capture_output=True, text=True)
+    if process.returncode != 0:
+        raise OSError(f"{line}: {process.stdout}{process.stderr}")
+    return json.loads(process.stdout)
 
 
 def check_all_serve(cluster, key):
@@ -144,22 +144,22 @@ def check_tokens(cluster, *, plaintext):
             link.sendall(f"{line}\r\n".encode())
             return link.makefile().readline()
 
-    for line, welcome in [(f"AUTH {token}", "+OK"), (f"HELLO 3 AUTH default {token}", "%")]:
-        assert redis(line, authority.wrap_socket).startswith(welcome)
-        assert redis(line).startswith(welcome if plaintext else "-DENIED")
+    for line, expected in [(f"AUTH {token}", "+OK"), (f"HELLO 3 AUTH default {token}", "%")]:
+        assert redis(line, authority.wrap_socket).startswith(expected)
+        assert redis(line).startswith(expected if plaintext else "-DENIED")
 
-    # A caller on loopback is served, but not sent to nodes that would refuse it.
-    ask = textwrap.dedent(f"""
+    # A loopback client may use plaintext, but must not be referred to nodes that would reject it.
+    script = textwrap.dedent(f"""
         import http.client
         link = http.client.HTTPConnection("127.0.0.1:8400")
         link.request("GET", "/v1/nodes", headers={{"Authorization": "Bearer {token}"}})
         print(link.getresponse().read().decode())""")
     inside = f"--net=/run/netns/{cluster.pods['orders-b-0'].address}"
-    assert bool(json.loads(output("nsenter", inside, sys.executable, "-c", ask))["nodes"]) == plaintext
+    assert bool(json.loads(output("nsenter", inside, sys.executable, "-c", script))["nodes"]) == plaintext
 
 
 def check_files(cluster):
-    """Looks at the files of each running node as the node sees them."""
+    """Checks private keys and permissions from inside each running node's file system."""
     for name, pod in cluster.pods.items():
         root = Path(f"/proc/{pod.process.pid}/root")
         texts = [file.read_text() for file in (root / "etc/quorate").rglob("*") if file.is_file()]
@@ -169,8 +169,8 @@ def check_files(cluster):
 
 
 def check_pods(cluster):
-    print("the pods found a cluster", flush=True)
-    follow(0, cluster)
+    print("the pods bootstrap a cluster", flush=True)
+    run_readme_block(0, cluster)
     cluster.apply(render(ZONES, *SMALL))
     cluster.reconcile()
     put("first", w=3)
@@ -197,7 +197,7 @@ def check_pods(cluster):
     check_files(cluster)
 
     print("a pod is added", flush=True)
-    follow(1, cluster)
+    run_readme_block(1, cluster)
     cluster.apply(render(ZONES, *SMALL, "replicas=4"))
     stage = "ring stage join orders-a-1"
     cluster.reconcile(meanwhile=lambda: wait_until("the join is staged", lambda: quorate(stage)))
@@ -205,32 +205,32 @@ def check_pods(cluster):
     quorate("ring wait")
     check_all_serve(cluster, "first")
 
-    print("a founder loses its volume, after the ring has changed", flush=True)
+    print("an initial member loses its volume, after the ring has changed", flush=True)
     cluster.delete("orders-a-0", gracefully=True)
     shutil.rmtree(cluster.dir / "volumes/orders-a-0")
     cluster.reconcile()
     check_all_serve(cluster, "first")
 
 
-def check_machines(cluster):
+def check_volume_recovery(cluster):
     volumes = cluster.dir / "volumes"
-    print("a new cluster grows from one founder", flush=True)
+    print("a new cluster grows from one initial member", flush=True)
     for name in list(cluster.pods):
         cluster.delete(name, gracefully=True)
     shutil.rmtree(volumes)
     cluster.apply(render(ZONES, *SMALL, "founders=1"))
-    founder = "--node orders-a-0.orders-nodes.db.svc.cluster.local:7400 --pin"
+    via_first = "--node orders-a-0.orders-nodes.db.svc.cluster.local:7400 --pin"
 
     def stage():
         for name in ["orders-b-0", "orders-c-0"]:
-            wait_until("the join is staged", lambda: quorate(f"{founder} ring stage join {name}"))
+            wait_until("the join is staged", lambda: quorate(f"{via_first} ring stage join {name}"))
 
     cluster.reconcile(meanwhile=stage)
-    quorate(f"{founder} --timeout 3m ring commit {quorate(f'{founder} ring plan')['digest']}")
-    quorate(f"{founder} ring wait")
+    quorate(f"{via_first} --timeout 3m ring commit {quorate(f'{via_first} ring plan')['digest']}")
+    quorate(f"{via_first} ring wait")
     put("grown", w=3)
 
-    print("the only founder loses its volume", flush=True)
+    print("the only initial member loses its volume", flush=True)
     cluster.delete("orders-a-0", gracefully=False)
     shutil.rmtree(volumes / "orders-a-0")
     cluster.start_missing()
@@ -273,7 +273,7 @@ def main():
         cluster = Cluster(Path(directory), "db")
         try:
             check_pods(cluster)
-            check_machines(cluster)
+            check_volume_recovery(cluster)
         except BaseException:
             for log in sorted(cluster.dir.glob("*.log")):
                 print(f"== {log.name}", *log.read_text().splitlines()[-25:], sep="\n")

@@ -33,7 +33,7 @@ def wait_until(what, poll):
         except OSError as error:
             found = error
         time.sleep(0.2)
-    raise AssertionError(f"waited in vain until {what}: {found}")
+    raise AssertionError(f"timed out waiting until {what}: {found}")
 
 
 def matches(selector, labels):
@@ -96,7 +96,7 @@ class Cluster:
                     self.pods[name] = Pod(name, stateful_set, f"10.78.0.{next(self.numbers)}")
                     new.append(self.pods[name])
                     # As in a real cluster, the first pod starts before the others have names.
-                    self.publish(ready=[])
+                    self.publish_dns(ready=[])
                     self.start(new[-1])
         return new
 
@@ -106,10 +106,10 @@ class Cluster:
         meanwhile()
         for pod, kind in itertools.product(new, ["startupProbe", "livenessProbe", "readinessProbe"]):
             wait_until(f"{pod.name} passes its {kind}", lambda: pod.probe(kind))
-        self.publish(ready=self.pods.values())
+        self.publish_dns(ready=self.pods.values())
 
-    def publish(self, ready):
-        """Writes the names of the Services. One with a cluster address leads straight to a ready pod."""
+    def publish_dns(self, ready):
+        """Writes the Services' DNS names. A Service with a cluster IP resolves directly to a ready pod."""
         lines = ["127.0.0.1 localhost"]
         for service in self.all("Service"):
             name, spec = service["metadata"]["name"], service["spec"]
@@ -143,10 +143,10 @@ class Cluster:
         return path
 
     def start(self, pod):
-        cable = f"pod{pod.address.split('.')[-1]}"
+        veth = f"pod{pod.address.split('.')[-1]}"
         sh(f"""
-            ip netns add {pod.address} && ip link add {cable} type veth peer eth0 netns {pod.address}
-            ip link set {cable} master pods up && ip -n {pod.address} link set lo up
+            ip netns add {pod.address} && ip link add {veth} type veth peer eth0 netns {pod.address}
+            ip link set {veth} master pods up && ip -n {pod.address} link set lo up
             ip -n {pod.address} address add {pod.address}/24 dev eth0
             ip -n {pod.address} link set eth0 up""")
         root = self.dir / "roots" / pod.address
@@ -180,35 +180,35 @@ class Cluster:
         clone = copy.copy(original)
         clone.address, clone.volumes = f"10.78.0.{next(self.numbers)}", "clone"
         self.snapshot(name, "clone")
-        # As after a forced deletion, the name leads to the new pod while the old one still runs.
+        # As after a forced deletion, the name resolves to the new pod while the old one still runs.
         self.pods[name] = clone
-        self.publish(ready=[])
+        self.publish_dns(ready=[])
         self.start(clone)
         try:
             return clone.process.wait(TIMEOUT_SECONDS)
         finally:
             clone.process.kill()
             self.pods[name] = original
-            self.publish(ready=self.pods.values())
+            self.publish_dns(ready=self.pods.values())
 
     def snapshot(self, name, to):
         pid, volumes = self.pods[name].process.pid, self.dir / "volumes"
         sh(f"kill -STOP {pid}; cp -a {volumes / name} {volumes / to}; kill -CONT {pid}")
 
     def delete(self, name, *, gracefully):
-        """Ends a pod, and takes its address and its name away. Its volume stays."""
+        """Stops a pod, and removes its address and DNS name. Its volume remains."""
         pod = self.pods[name]
         if gracefully:
             pod.process.terminate()
             assert pod.process.wait(TIMEOUT_SECONDS) == 0
         else:
-            # The address goes first, so that the other nodes hear nothing of the end.
+            # Disconnect the network first, so that the other nodes get no notice of the shutdown.
             sh(f"ip -n {pod.address} link set eth0 down")
             pod.process.kill()
             pod.process.wait()
         sh(f"ip netns delete {pod.address}")
         del self.pods[name]
-        self.publish(ready=self.pods.values())
+        self.publish_dns(ready=self.pods.values())
 
     def stop(self):
         for pod in self.pods.values():

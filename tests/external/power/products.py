@@ -15,7 +15,7 @@ import socket
 import subprocess
 
 PORT = 29000
-WAIT = 10  # seconds until a request fails
+TIMEOUT = 10  # seconds until a request fails
 
 
 def number(value):
@@ -33,16 +33,16 @@ def decode(text):
 
 class Http:
     def __init__(self, port, token=""):
-        self.connection = http.client.HTTPConnection("127.0.0.1", port, timeout=WAIT)
+        self.connection = http.client.HTTPConnection("127.0.0.1", port, timeout=TIMEOUT)
         self.headers = {"Authorization": f"Bearer {token}"} if token else {}
 
-    def ask(self, method, path, body, headers={}):
+    def call(self, method, path, body, headers={}):
         self.connection.request(method, path, body, self.headers | headers)
-        answer = self.connection.getresponse()
-        body = answer.read()
-        if 300 <= answer.status:
-            raise OSError(f"{answer.status} {body[:200]}")
-        return answer.headers, body
+        response = self.connection.getresponse()
+        body = response.read()
+        if 300 <= response.status:
+            raise OSError(f"{response.status} {body[:200]}")
+        return response.headers, body
 
 
 class QuorateHttp(Http):
@@ -54,12 +54,12 @@ class QuorateHttp(Http):
 
     def put(self, key, value):
         context = {"X-Quorate-Context": self.contexts[key]} if key in self.contexts else {}
-        headers, _ = self.ask("PUT", f"/kv/default/{key}", value, context)
+        headers, _ = self.call("PUT", f"/kv/default/{key}", value, context)
         self.contexts[key] = headers["X-Quorate-Context"]
 
     def get(self, keys):
         gets = [{"op": "get", "bucket": "default", "key": key} for key in keys]
-        _, body = self.ask("POST", "/kv/_batch", json.dumps({"operations": gets}))
+        _, body = self.call("POST", "/kv/_batch", json.dumps({"operations": gets}))
         values = {}
         for key, result in zip(keys, json.loads(body)["results"]):
             if result["status"] in (200, 300):
@@ -72,20 +72,20 @@ class QuorateHttp(Http):
 
 class Etcd(Http):
     def put(self, key, value):
-        self.ask("POST", "/v3/kv/put", json.dumps({"key": encode(key), "value": encode(value)}))
+        self.call("POST", "/v3/kv/put", json.dumps({"key": encode(key), "value": encode(value)}))
 
     def get(self, keys):
         gets = [{"requestRange": {"key": encode(key)}} for key in keys]
-        _, body = self.ask("POST", "/v3/kv/txn", json.dumps({"success": gets}))
+        _, body = self.call("POST", "/v3/kv/txn", json.dumps({"success": gets}))
         found = [one["response_range"].get("kvs") for one in json.loads(body)["responses"]]
         return {key: decode(kvs[0]["value"]) for key, kvs in zip(keys, found) if kvs}
 
 
-class Lines:
-    """A protocol of lines."""
+class LineConnection:
+    """A connection that uses a line-based protocol."""
 
     def __init__(self, port):
-        self.socket = socket.create_connection(("127.0.0.1", port), WAIT)
+        self.socket = socket.create_connection(("127.0.0.1", port), TIMEOUT)
         self.file = self.socket.makefile("rb")
 
     def send(self, text):
@@ -101,13 +101,13 @@ class Lines:
         return self.file.read(int(length) + 2)[:-2].decode()
 
 
-class Redis(Lines):
+class Redis(LineConnection):
     def __init__(self, port, password=None):
         super().__init__(port)
         if password:
-            self.ask(["AUTH", password])
+            self.call(["AUTH", password])
 
-    def ask(self, *commands):
+    def call(self, *commands):
         for words in commands:
             self.send(f"*{len(words)}\r\n" + "".join(f"${len(word)}\r\n{word}\r\n" for word in words))
         lines = []
@@ -117,47 +117,47 @@ class Redis(Lines):
         return lines
 
     def put(self, key, value):
-        self.ask(["SET", key, value])
+        self.call(["SET", key, value])
 
     def get(self, keys):
-        values = self.ask(*(["GET", key] for key in keys))
+        values = self.call(*(["GET", key] for key in keys))
         return {key: value for key, value in zip(keys, values) if value is not None}
 
 
-class Nats(Lines):
+class Nats(LineConnection):
     """Each key is a subject of one stream, and its last message is its value."""
 
     def __init__(self, port):
         super().__init__(port)
-        self.inbox = f"answer.{self.socket.getsockname()[1]}"
+        self.inbox = f"reply.{self.socket.getsockname()[1]}"
         self.send(f'CONNECT {{"verbose":false}}\r\nSUB {self.inbox}.* 1\r\n')
         stream = {"name": "power", "subjects": ["power.*"], "storage": "file"}
-        self.ask(("$JS.API.STREAM.CREATE.power", json.dumps(stream)))
+        self.call(("$JS.API.STREAM.CREATE.power", json.dumps(stream)))
 
-    def ask(self, *requests):
+    def call(self, *requests):
         for index, (subject, body) in enumerate(requests):
             self.send(f"PUB {subject} {self.inbox}.{index} {len(body)}\r\n{body}\r\n")
-        answers = {}
-        while len(answers) < len(requests):
+        responses = {}
+        while len(responses) < len(requests):
             match self.line().split():
                 case ["MSG", subject, _, length]:
-                    answers[int(subject.split(".")[2])] = json.loads(self.block(length))
+                    responses[int(subject.split(".")[2])] = json.loads(self.block(length))
                 case ["PING"]:
                     self.send("PONG\r\n")
-        return [answers[index] for index in range(len(requests))]
+        return [responses[index] for index in range(len(requests))]
 
     def put(self, key, value):
-        [answer] = self.ask((f"power.{key}", value))
-        if "seq" not in answer:
-            raise OSError(answer)
+        [response] = self.call((f"power.{key}", value))
+        if "seq" not in response:
+            raise OSError(response)
 
     def get(self, keys):
         gets = [json.dumps({"last_by_subj": f"power.{key}"}) for key in keys]
-        answers = self.ask(*(("$JS.API.STREAM.MSG.GET.power", get) for get in gets))
-        for answer in answers:
-            if "message" not in answer and answer["error"]["code"] != 404:
-                raise OSError(answer)
-        return {key: decode(one["message"]["data"]) for key, one in zip(keys, answers) if "message" in one}
+        responses = self.call(*(("$JS.API.STREAM.MSG.GET.power", get) for get in gets))
+        for response in responses:
+            if "message" not in response and response["error"]["code"] != 404:
+                raise OSError(response)
+        return {key: decode(one["message"]["data"]) for key, one in zip(keys, responses) if "message" in one}
 
 
 class Product:
@@ -183,8 +183,8 @@ class Product:
     def connect(self, node):
         return self.connection(PORT)
 
-    def examine(self, scratch):
-        """Looks for other damage after the last cut."""
+    def check_integrity(self, scratch):
+        """Runs product-specific integrity checks after the last power cut."""
 
 
 class Quorate(Product):
@@ -217,8 +217,8 @@ class Quorate(Product):
     def connect(self, node):
         return self.connection(self, node)
 
-    def examine(self, scratch):
-        """All replicas must become identical without help."""
+    def check_integrity(self, scratch):
+        """Checks that all replicas converge without manual repair."""
         profile = os.environ | {"QUORATE_PROFILE": str(scratch / "dev/client.toml")}
         for words in (["cluster", "wait-converged", "--timeout", "60s"], ["verify"], ["cluster", "status"]):
             subprocess.run([self.program, *words], env=profile, check=True, stdout=2)

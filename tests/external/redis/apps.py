@@ -2,7 +2,7 @@
 
 usage: apps.py WORD      runs those that have the word in the name of their file
 
-Each application uses a library as its documentation begins, and checks the results. Halfway through, with
+Each application uses a library as in its quick-start guide, and checks the results. Halfway through, with
 its connections open and its state stored, it prints `midway` and waits until its input ends.
 """
 
@@ -50,13 +50,13 @@ APPS = [
     App("ops_cli_pipe.py", "`redis-cli --pipe`", "program:redis-cli", "bulk load"),
     App("ops_exporter.py", "Prometheus's Redis exporter", "program:prometheus-redis-exporter", "monitoring"),
 ]
-AT_ONCE = 3
+CONCURRENCY = 3
 
 
-def ends_well(app, program, when):
+def check_exit(app, program, when):
     passed = program.succeeds()
     if not passed:
-        program.complain(f"{app.file}, {when}")
+        program.report_failure(f"{app.file}, {when}")
     return passed
 
 
@@ -66,29 +66,29 @@ def on_healthy_cluster(apps, url):
     def works(app):
         with Program(f"apps/{app.file}", url) as program:
             program.process.stdin.close()
-            return ends_well(app, program, "on a healthy cluster")
+            return check_exit(app, program, "on a healthy cluster")
 
-    with ThreadPoolExecutor(AT_ONCE) as pool:
+    with ThreadPoolExecutor(CONCURRENCY) as pool:
         return {app for app, passed in zip(apps, pool.map(works, apps)) if passed}
 
 
 def while_node_is_killed(apps, url):
     """Returns the applications that work. The killed node is not the one in their URL."""
-    with contextlib.ExitStack() as running, ThreadPoolExecutor(AT_ONCE) as pool:
+    with contextlib.ExitStack() as running, ThreadPoolExecutor(CONCURRENCY) as pool:
 
         def start(app):
             program = running.enter_context(Program(f"apps/{app.file}", url))
-            if not program.reaches(lambda lines: "midway" in lines):
-                program.complain(f"{app.file}, before the node was killed")
+            if not program.wait_for_output(lambda lines: "midway" in lines):
+                program.report_failure(f"{app.file}, before the node was killed")
                 return None
             return program
 
         waiting = {app: program for app, program in zip(apps, pool.map(start, apps)) if program}
         cluster.dev("node", "kill", "n2")
-        # All go on at once, before the other nodes have noticed the death.
+        # Resume all applications together, before the other nodes detect the failure.
         for program in waiting.values():
             program.process.stdin.close()
-        return {app for app, program in waiting.items() if ends_well(app, program, "after the kill")}
+        return {app for app, program in waiting.items() if check_exit(app, program, "after the kill")}
 
 
 def main(word):
@@ -99,13 +99,13 @@ def main(word):
     healthy = on_healthy_cluster([app for app in apps if not app.in_order], cluster.fresh())
     url = cluster.fresh(multi="in-order")
     healthy |= on_healthy_cluster([app for app in apps if app.in_order], url)
-    harmed = while_node_is_killed([app for app in apps if app in healthy], url)
+    survivors = while_node_is_killed([app for app in apps if app in healthy], url)
     for app in apps:
         setting = '`"in-order"`' if app.in_order else "any"
-        verdicts = table.verdict(app in healthy), table.verdict(app in harmed)
+        verdicts = table.verdict(app in healthy), table.verdict(app in survivors)
         table.add("applications", app.title, version(app.package), app.purpose, setting, *verdicts)
-    print(f"{len(harmed)} of {len(apps)} applications work")
-    sys.exit(len(harmed) < len(apps))
+    print(f"{len(survivors)} of {len(apps)} applications work")
+    sys.exit(len(survivors) < len(apps))
 
 
 main(sys.argv[1])

@@ -1,9 +1,9 @@
-"""Takes old and new client libraries through what applications do to them.
+"""Tests old and new client libraries with restarts, failover, large pipelines and scans.
 
 usage: clients.py OLD-REDIS-PY WORD      tries the clients that have the word in their title
 
 The programs in `clients` take a library, a way to connect, and one of these trials:
-  count      increments twelve keys in turn, without end, and prints the time of each answer
+  count      increments twelve keys in turn, without end, and prints the time of each response
   pipeline   sends one pipeline that stores 500 keys, and has 20 MB in each direction
   scan       expects a full scan to find these keys
 """
@@ -29,13 +29,13 @@ class Client(NamedTuple):
     title: str
     file: str
     package: str
-    way: str = "plain"
+    mode: str = "plain"
     old: bool = False  # it takes redis-py from the directory OLD
 
     def start(self, url, trial, **variables):
         if self.old:
             variables["PYTHONPATH"] = OLD
-        return Program(f"clients/{self.file}", url, self.package.split(":")[1], self.way, trial, **variables)
+        return Program(f"clients/{self.file}", url, self.package.split(":")[1], self.mode, trial, **variables)
 
     def version(self):
         return next(importlib.metadata.distributions(path=[OLD])).version if self.old else version(self.package)
@@ -51,30 +51,30 @@ PLAIN = [
     Client("phpredis", "php.php", "php:redis"),
 ]
 FAILOVER = [
-    client._replace(title=f"{client.title}, for {way.title()}", way=way)
-    for way in ("cluster", "sentinel")
+    client._replace(title=f"{client.title}, for {mode.title()}", mode=mode)
+    for mode in ("cluster", "sentinel")
     for client in PLAIN
     if client.title in ("redis-py", "ioredis", "node-redis")
 ]
 
 
-class Counting(contextlib.ExitStack):
-    """Clients that count at the same time. A client that fails leaves `programs`."""
+class CounterClients(contextlib.ExitStack):
+    """Clients that increment counters concurrently. A failed client is removed from `programs`."""
 
     def __init__(self, clients, url):
         super().__init__()
         self.programs = {client: self.enter_context(client.start(url, "count")) for client in clients}
 
     def drop(self, client, why):
-        self.programs.pop(client).complain(f"{client.title} {why}")
+        self.programs.pop(client).report_failure(f"{client.title} {why}")
 
-    def go_on(self, when):
-        """Waits until each client has incremented each of its keys anew."""
-        # One more than a round, because the first answer may have been on its way.
+    def await_progress(self, when):
+        """Waits until each client has incremented each of its keys again."""
+        # Wait for one extra response, because the first may already have been in flight.
         goals = {client: len(program.lines()) + COUNTERS + 1 for client, program in self.programs.items()}
 
         def arrives(client):
-            return self.programs[client].reaches(lambda lines: len(lines) >= goals[client])
+            return self.programs[client].wait_for_output(lambda lines: len(lines) >= goals[client])
 
         with ThreadPoolExecutor(len(PLAIN)) as pool:
             arrived = list(pool.map(arrives, goals))
@@ -91,9 +91,9 @@ class Counting(contextlib.ExitStack):
             keys = [f"{program.name}:{number}" for number in range(COUNTERS)]
             values = [redis.from_url(url, db=db, socket_timeout=60).mget(keys) for db in (0, 1)]
             sums = [sum(int(value or 0) for value in found) for found in values]
-            # The sum may be greater: clients repeat a command whose answer they have missed.
+            # The sum may be greater, because clients retry a command whose response was lost.
             if sums[database] < len(times) or sums[1 - database] > 0:
-                self.drop(client, f"had {len(times)} answers in database {database}; 0 and 1 hold {sums}")
+                self.drop(client, f"had {len(times)} responses in database {database}; 0 and 1 hold {sums}")
             else:
                 gaps[client] = max(later - earlier for earlier, later in itertools.pairwise(times)) / 1000
         return gaps
@@ -101,24 +101,24 @@ class Counting(contextlib.ExitStack):
 
 def restart(clients, url):
     """Returns the clients that still write to database 1 after restarts of their node."""
-    with Counting(clients, f"{url}/1") as counting:
-        counting.go_on("at first")
+    with CounterClients(clients, f"{url}/1") as counting:
+        counting.await_progress("at first")
         for action in ("kill", "stop"):
             cluster.dev("node", action, "n1")
             cluster.dev("node", "start", "n1")
-            counting.go_on(f"after `{action}` and `start`")
+            counting.await_progress(f"after `{action}` and `start`")
         return counting.finish(url, database=1).keys()
 
 
 def fail_over(clients, url):
-    """Returns the longest gap of each client that goes on. Each node dies once, so each client loses its own."""
-    with Counting(clients, url) as counting:
-        counting.go_on("at first")
+    """Kills each node in turn, so that every client fails over. Returns each survivor's longest pause."""
+    with CounterClients(clients, url) as counting:
+        counting.await_progress("at first")
         for node in ("n1", "n2", "n3"):
             cluster.dev("node", "kill", node)
-            counting.go_on(f"while {node} is dead")
+            counting.await_progress(f"while {node} is dead")
             cluster.dev("node", "start", node)
-            counting.go_on(f"after {node} is back")
+            counting.await_progress(f"after {node} is back")
         return counting.finish(url, database=0)
 
 
@@ -129,7 +129,7 @@ def bulk(client, url):
         with client.start(f"{url}/2", trial, NAME=client.title) as program:
             passed = program.succeeds()
             if not passed:
-                program.complain(f"{client.title}, {trial}")
+                program.report_failure(f"{client.title}, {trial}")
             return passed
 
     return passes("pipeline"), passes("scan")

@@ -2,7 +2,7 @@
 
 usage: faults.py QUORATE DEV-DIRECTORY FIRST-PORT [ROUNDS]
 
-The model: an answered command has taken effect once, a refused one never, any other at most once.
+The model: an acknowledged command has taken effect once, a rejected one never, any other at most once.
 """
 
 import collections
@@ -23,8 +23,8 @@ from table import row
 QUORATE, DIRECTORY, PORT = sys.argv[1], sys.argv[2], int(sys.argv[3])
 ROUNDS = int(sys.argv[4]) if sys.argv[4:] else 4
 CLIENTS = 6
-REFUSED, UNKNOWN = object(), object()
-REFUSALS = (redis.exceptions.ClusterDownError, redis.exceptions.TryAgainError, redis.BusyLoadingError)
+REJECTED, UNKNOWN = object(), object()
+REJECTIONS = (redis.exceptions.ClusterDownError, redis.exceptions.TryAgainError, redis.BusyLoadingError)
 
 
 def connect(node, timeout, retries):
@@ -34,14 +34,14 @@ def connect(node, timeout, retries):
 
 
 def work(client, stop):
-    """Returns the answers to all increments, and those to all appends by their word."""
+    """Returns the responses to all increments, and the response to each append by appended word."""
     nodes = itertools.cycle([connect((client + turn) % 3, timeout=0.5, retries=0) for turn in range(3)])
 
     def send(*words):
         try:
             return next(nodes).execute_command(*words)
-        except REFUSALS:
-            return REFUSED
+        except REJECTIONS:
+            return REJECTED
         except redis.RedisError:
             return UNKNOWN
 
@@ -50,20 +50,20 @@ def work(client, stop):
         word = f"{client}.{len(sums)}"
         sums.append(send("INCR", "sum"))
         appended[word] = send("APPEND", "log", f"{word} ")
-        answer = send("SET", f"own{client}", word)
-        if answer is UNKNOWN:
+        reply = send("SET", f"own{client}", word)
+        if reply is UNKNOWN:
             unknown.add(word)
-        elif answer is not REFUSED:
+        elif reply is not REJECTED:
             last = word
         found = send("GET", f"own{client}")
-        if found not in (REFUSED, UNKNOWN, last):
+        if found not in (REJECTED, UNKNOWN, last):
             assert found in unknown, f"read {found} after {last}"
             unknown.remove(found)
             last = found
     return sums, appended
 
 
-def harm():
+def inject_faults():
     for turn in range(ROUNDS):
         for action in ("pause", "resume") if turn % 2 else ("kill", "start"):
             time.sleep(1)
@@ -72,29 +72,29 @@ def harm():
 
 
 def main():
-    # The node that was harmed the longest time ago.
+    # Read from the node whose last fault is the oldest.
     reader = connect(ROUNDS % 3, timeout=30, retries=3)
     reader.flushdb()
     stop = threading.Event()
     with ThreadPoolExecutor(CLIENTS) as pool:
         clients = [pool.submit(work, client, stop) for client in range(CLIENTS)]
         try:
-            harm()
+            inject_faults()
         finally:
             stop.set()
-    sums = [answer for client in clients for answer in client.result()[0]]
-    answered = [answer for answer in sums if isinstance(answer, int)]
+    sums = [reply for client in clients for reply in client.result()[0]]
+    acked = [reply for reply in sums if isinstance(reply, int)]
     total, unknown = int(reader.get("sum")), sums.count(UNKNOWN)
-    assert len(set(answered)) == len(answered), "two increments were told the same sum"
-    assert max(answered) <= total <= len(answered) + unknown, (total, len(answered), unknown)
+    assert len(set(acked)) == len(acked), "two increments returned the same sum"
+    assert max(acked) <= total <= len(acked) + unknown, (total, len(acked), unknown)
     log = reader.get("log")
     counts = collections.Counter(log.split())
     for client in clients:
-        for word, answer in client.result()[1].items():
-            assert counts.pop(word, 0) <= (answer is not REFUSED), f"{word} was appended too often"
-            assert not isinstance(answer, int) or log.endswith(f"{word} ", 0, answer), f"{word} is lost"
+        for word, reply in client.result()[1].items():
+            assert counts.pop(word, 0) <= (reply is not REJECTED), f"{word} was appended too often"
+            assert not isinstance(reply, int) or log.endswith(f"{word} ", 0, reply), f"{word} is lost"
     assert not counts, f"nobody appended {counts}"
-    print(f"{len(answered)} increments answered, {unknown} unknown; the sum is {total}")
+    print(f"{len(acked)} increments acknowledged, {unknown} unknown; the sum is {total}")
     row("`INCR`, `APPEND` and `SET` of redis-py under faults", redis.__version__, 3)
 
 

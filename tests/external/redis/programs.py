@@ -20,7 +20,7 @@ TIMEOUT_SECONDS = 120
 
 
 class Program(contextlib.AbstractContextManager):
-    """A process in a directory of its own. It finds a node in $REDIS_URL, and a new name for keys in $NAME."""
+    """A process in its own directory. $REDIS_URL names a node, and $NAME is a unique key prefix."""
 
     def __init__(self, file, url, *words, **variables):
         file = HERE / file
@@ -51,7 +51,7 @@ class Program(contextlib.AbstractContextManager):
         """The complete lines that the program has printed."""
         return (self.directory / "out").read_text(errors="replace").split("\n")[:-1]
 
-    def reaches(self, condition):
+    def wait_for_output(self, condition):
         """Waits until `condition` holds for the printed lines. Returns False if the program ends or hangs."""
         end = time.monotonic() + TIMEOUT_SECONDS
         while not condition(self.lines()):
@@ -66,7 +66,7 @@ class Program(contextlib.AbstractContextManager):
         except subprocess.TimeoutExpired:
             return False
 
-    def complain(self, what):
+    def report_failure(self, what):
         """Prints the program's last errors, and ends it."""
         status = self.process.poll()
         errors = (self.directory / "errors").read_text(errors="replace").splitlines()

@@ -1,4 +1,4 @@
-"""Passes connections on to a node, and gives the token first: Redis's own tests know no password.
+"""Forwards connections to a node and authenticates them, because Redis's own tests send no password.
 
 usage: proxy.py LISTEN-PORT NODE-PORT TOKEN-FILE
 """
@@ -21,18 +21,18 @@ async def pump(reader, writer):
 
 
 async def main(listen, node, token):
-    tasks = set()  # asyncio collects a task that nothing refers to
+    tasks = set()  # asyncio garbage-collects unreferenced tasks
 
     async def serve(reader, writer):
         tasks.add(asyncio.current_task())
         node_reader, node_writer = await asyncio.open_connection("127.0.0.1", node)
         node_writer.write(f"AUTH {token}\r\n".encode())
         if await node_reader.readline() != b"+OK\r\n":
-            sys.exit("the token is refused")
-        there = asyncio.create_task(pump(reader, node_writer))
-        # The node may refuse a client that still sends. Its last words count.
+            sys.exit("the token was rejected")
+        upstream = asyncio.create_task(pump(reader, node_writer))
+        # The node may reject a client that is still sending. Forward its final error before closing.
         await pump(node_reader, writer)
-        there.cancel()
+        upstream.cancel()
         node_writer.close()
         writer.close()
 

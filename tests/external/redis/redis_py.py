@@ -1,11 +1,11 @@
-"""A plugin for the tests of redis-py: what Quorate refuses by name is skipped, not failed."""
+"""A pytest plugin for redis-py's tests: skips those that use features that Quorate explicitly rejects."""
 
 import pytest
 import redis
 
-from table import refusal, row
+from table import unsupported_reason, row
 
-# The tests first ask what kind of server it is.
+# The tests need these INFO fields to detect the server type.
 info = redis.Redis.info
 redis.Redis.info = lambda *args, **more: {"arch_bits": 64, "cluster_enabled": 0} | info(*args, **more)
 
@@ -13,7 +13,7 @@ redis.Redis.info = lambda *args, **more: {"arch_bits": 64, "cluster_enabled": 0}
 @pytest.hookimpl(hookwrapper=True)
 def pytest_runtest_makereport(item, call):
     report = (yield).get_result()
-    if why := call.excinfo and refusal(str(call.excinfo.value)):
+    if why := call.excinfo and unsupported_reason(str(call.excinfo.value)):
         report.outcome = "skipped"
         report.longrepr = (str(item.path), 0, why)
         report.why = why

@@ -1,6 +1,6 @@
 """Measures a rate limiter's script beside INCR, and the time that a published message takes to another node.
 
-It prints the figures and judges nothing. They mean something only for a release build on a quiet machine.
+It prints the figures and asserts nothing. They mean something only for a release build on a quiet machine.
 """
 
 import csv
@@ -16,7 +16,7 @@ ROUNDS = 3
 ROUND_SECONDS = 2
 CLIENTS = 50
 MESSAGES = 2000
-# A fixed window: count the call, start the window at the first one, and tell how long it still lasts.
+# A fixed-window limiter: counts the call, starts the window on the first call, and returns its TTL.
 LIMITER = """
 local count = redis.call('INCR', KEYS[1])
 if count == 1 then redis.call('PEXPIRE', KEYS[1], ARGV[1]) end
@@ -35,10 +35,10 @@ def rate(keys, requests, *command):
     return float(list(csv.DictReader(lines.splitlines()))[0]["rps"])
 
 
-def limiter(keys):
+def measure_limiter(keys):
     sha = output("redis-cli", "SCRIPT", "LOAD", LIMITER).strip()
     commands = ["INCR", "count:__rand_int__"], ["EVALSHA", sha, 1, "limit:__rand_int__", 60_000]
-    # A short run warms up, and tells how many requests fill a round.
+    # A short warm-up run determines how many requests fill a round.
     runs = [(max(CLIENTS, int(ROUND_SECONDS * rate(keys, 2000, *command))), *command) for command in commands]
     rounds = [[rate(keys, *run) for run in runs] for _ in range(ROUNDS)]
     incr, script = map(statistics.median, zip(*rounds))
@@ -58,14 +58,14 @@ def connect(node):
     return link
 
 
-def receive(link, wanted):
-    found = b""
-    while len(found) < len(wanted) and (piece := link.recv(len(wanted) - len(found))):
-        found += piece
-    assert found == wanted, found
+def receive(link, expected):
+    received = b""
+    while len(received) < len(expected) and (chunk := link.recv(len(expected) - len(received))):
+        received += chunk
+    assert received == expected, received
 
 
-def publishing():
+def measure_publish():
     publisher, subscriber, text, times = connect(1), connect(2), b"x" * 100, []
     subscriber.sendall(b"SUBSCRIBE news\r\n")
     receive(subscriber, b"*3\r\n$9\r\nsubscribe\r\n$4\r\nnews\r\n:1\r\n")
@@ -82,6 +82,6 @@ def publishing():
 
 while output("redis-cli", "SET", "ready", 1).strip() != "OK":
     time.sleep(0.1)
-publishing()
-limiter(keys=1000)
-limiter(keys=1)
+measure_publish()
+measure_limiter(keys=1000)
+measure_limiter(keys=1)

@@ -9,19 +9,19 @@ import re
 import subprocess
 import sys
 
-from table import refusal, row
+from table import unsupported_reason, row
 
 UNITS = [f"type/{name}" for name in ("string", "incr", "hash", "set", "zset", "list")]
 # The units that list keys come first: a listing also reads the tombstones of earlier tests.
 UNITS = ["keyspace", "expire", "scan", "protocol", "quit", "pubsub"] + UNITS + ["scripting"]
 OPTIONS = ["--host", "127.0.0.1", "--singledb", "--ignore-encoding", "--ignore-digest", "--durable"]
-# Tests that are left out, by name. A refused command in the middle of one would disturb the next tests.
+# Tests that are left out, by name. A rejected command in the middle of one would disturb the next tests.
 SKIPPED = {
     "several keys": "STORE|SMOVE|MSETNX with|RENAME|MOVE|moved into place|RPOPLPUSH|ZRANGE BY(LEX|SCORE REV LIMIT)$",
     "missing command": "LCS|[LZ]MPOP|DUMP|dump|client unblock|SORT|SWAPDB|ZINTER",
     "slow": "issue #4906",
 }
-# These units have lists of their own. No error excuses any of their other tests.
+# These units have their own skip lists. Any error in their other tests counts as a failure.
 SKIPPED_IN = {
     "pubsub": {"missing command": "Keyspace notifications|CLIENT REPLY"},
     "scripting": {
@@ -29,9 +29,9 @@ SKIPPED_IN = {
         "undeclared key": "non-deterministic commands|massive arguments|key with expiration set",
         "missing command": "SORT|XREAD|run (brpoplpush|blmove)|ACL|Timedout (read-only|script does not)",
         "missing library": "cmsgpack|JSON smoke test|Binary code loading",
-        # Redis 7.0 refuses blocking pops in a script. Later versions pop without waiting, as a node does.
+        # Redis 7.0 rejects blocking pops in a script. Later versions pop without waiting, as a node does.
         "changed in later Redis": "can't run (b[lr]pop|bzpopm..) command",
-        # Redis sends the reply as far as its stack reaches, and then an error. A node sends only the error.
+        # Redis sends a partial reply up to its stack limit, and then an error. A node sends only the error.
         "other limit": "return recursive object",
         "inside of Redis": "OOM|allow-oom|good replicas|Lua stack|FLUSH ASYNC|Timedout script link"
         "|Consistent eval error|LUA redis.(error|status)_reply",
@@ -42,36 +42,36 @@ LENGTHY = "fuzzing|[Ss]tress|expired volatile|order consistency|Mass|histogram|d
 BRIEF = "--brief" in sys.argv
 
 
-def left_out(unit):
+def skip_patterns(unit):
     """The patterns for the names of the tests that do not run, by reason."""
     if unit in SKIPPED_IN:
         return SKIPPED_IN[unit]
     return SKIPPED | {"slow": f"{SKIPPED['slow']}|{LENGTHY}"} if BRIEF else SKIPPED
 
 
-def adapt(sources):
-    """Changes the fetched tests of scripts, where Redis's own options cannot."""
+def patch_scripting_tests(sources):
+    """Patches the downloaded scripting tests where the suite's options are not enough."""
     file = pathlib.Path(sources, "tests/unit/scripting.tcl")
     text = file.read_text()
     # Each test would run twice, once through FUNCTION.
     text = text.replace("foreach is_eval {0 1}", "foreach is_eval {1}")
-    # Luau words this error with a small letter.
+    # Luau starts this error message with a lower-case letter.
     file.write_text(text.replace("*Attempt to modify a readonly", "*ttempt to modify a readonly"))
 
 
-def reason(unit, state, name, details):
+def skip_reason(unit, state, name, details):
     """Why a test was skipped; None if it has failed."""
     if state == "err":
-        return None if unit in SKIPPED_IN else refusal(details)
+        return None if unit in SKIPPED_IN else unsupported_reason(details)
     if state == "skip":
-        return next(why for why, names in left_out(unit).items() if re.search(names, name))
+        return next(why for why, names in skip_patterns(unit).items() if re.search(names, name))
     return "slow" if "slow" in name else "several databases" if "singledb" in name else "inside of Redis"
 
 
 def run(sources, port, unit):
     """Returns whether no test has failed."""
     words = ["./runtest", *OPTIONS, "--port", port, "--single", f"unit/{unit}", "--clients", "1"]
-    words += ["--skiptest", "/" + "|".join(left_out(unit).values()), "--tags", "-needs:debug -needs:repl -slow"]
+    words += ["--skiptest", "/" + "|".join(skip_patterns(unit).values()), "--tags", "-needs:debug -needs:repl -slow"]
     words += ["--timeout", "90" if BRIEF else "600"]  # a test may wait for ever for a message or an element
     plain = os.environ | {"TERM": "dumb"}
     text = subprocess.run(words, cwd=sources, env=plain, capture_output=True, errors="replace").stdout
@@ -79,7 +79,7 @@ def run(sources, port, unit):
     for state, name, details in re.findall(r"^\[(ok|err|ignore|skip)\]: (.*)((?:\n(?!\[).*)*)", text, re.M):
         if state == "ok":
             passed += 1
-        elif why := reason(unit, state, name, details):
+        elif why := skip_reason(unit, state, name, details):
             skipped.append(why)
         else:
             failed += 1
@@ -92,7 +92,7 @@ def run(sources, port, unit):
 
 if __name__ == "__main__":
     sources, port, word = sys.argv[1:4]
-    adapt(sources)
+    patch_scripting_tests(sources)
     tries = 2 if BRIEF else 1  # some tests expect a ttl to within 100 ms, which a busy machine can miss
     passed = [any(run(sources, port, unit) for _ in range(tries)) for unit in UNITS if word in unit]
     sys.exit(not all(passed) if passed else f'No unit has "{word}" in its name.')

@@ -15,21 +15,21 @@ HEADS = {
     "failover": "| client with failover | version | continues when its node is killed | longest gap |",
     "suites": "| suite | version | passed | failed | skipped, and why |",
 }
-# Parts of the errors with which a node refuses what it does not offer.
-REFUSALS = {
+# Patterns for the errors with which a node rejects unsupported features, by skip reason.
+REJECTIONS = {
     "several keys": "only one key changes",
     "missing command": "unknown command|not supported|(is|are) supported|not possible in a transaction",
     "inside of Redis": "cannot be set by clients",
 }
-# A node must know these commands, so their absence excuses no test.
-OFFERED = "EVAL(SHA)?(_RO)?|SCRIPT|PUBLISH|P?(UN)?SUBSCRIBE|B[LR]POP|BZPOP(MIN|MAX)"
+# These commands must be supported, so "unknown command" for them is a failure, not a skip.
+REQUIRED_COMMANDS = "EVAL(SHA)?(_RO)?|SCRIPT|PUBLISH|P?(UN)?SUBSCRIBE|B[LR]POP|BZPOP(MIN|MAX)"
 
 
-def refusal(error):
+def unsupported_reason(error):
     """Why a test with this error counts as skipped; None if it has failed."""
-    if re.search(f"unknown command '({OFFERED})'", error, re.I):
+    if re.search(f"unknown command '({REQUIRED_COMMANDS})'", error, re.I):
         return None
-    return next((why for why, pattern in REFUSALS.items() if re.search(pattern, error)), None)
+    return next((why for why, pattern in REJECTIONS.items() if re.search(pattern, error)), None)
 
 
 def add(table, *cells):

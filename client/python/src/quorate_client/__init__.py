@@ -15,7 +15,7 @@ from ._errors import (
 )
 from ._keys import ReadOptions, WriteOptions
 from ._lock import Lock
-from ._many import Entry
+from ._multi_key import Entry
 from ._results import FeedPage, Got, Sibling, Written
 
 __all__ = [

@@ -1,6 +1,6 @@
-"""Refuses wrong arguments before anything is sent, so that none can widen a request.
+"""Validates arguments before anything is sent, so that a mistake cannot drop a condition or filter.
 
-The annotations of an operation are the rule. A parameter that must not be None has the default `...`.
+Types are checked against the annotations. An optional parameter that must not be None defaults to `...`.
 """
 
 import inspect
@@ -10,22 +10,22 @@ from collections.abc import Callable, Mapping, Sequence
 from types import EllipsisType, UnionType
 from typing import Any, Literal, Union, Unpack, get_args, get_origin, get_type_hints
 
-from ._errors import InvalidArgument
+from ._errors import InvalidArgument, QuorateError, not_applied
 
 Data = str | bytes | bytearray | memoryview
 Omitted = EllipsisType
 
-# A node hangs up on a longer body, and that could look like a lost answer.
+# A node closes the connection on a larger body, which could look like a lost response.
 _BODY_BYTES_MAX = 4 << 20
 _KEY_BYTES_MAX = 4096
 _SORT_BYTES_MAX = 1024
 
-# Proxies resolve dots in a path, and `_batch` is a route.
+# Names appear in the URL path, where proxies resolve `.` and `..`, and `_batch` is a route.
 _NAME = re.compile(r"(?!(\.\.?|_batch)$)[A-Za-z0-9._-]{1,64}")
 _HEADER = re.compile(r"(?! )[ -~]*(?<! )")
 
-# What a value of the right type must also be, by the name of its parameter.
-_GROUPS: list[tuple[str, Callable[[Any], object], str]] = [
+# Constraints beyond the type: (parameter names, predicate, description for the error message).
+_CONSTRAINTS: list[tuple[str, Callable[[Any], object], str]] = [
     ("bucket index name", _NAME.fullmatch, "a name of 1 to 64 letters, digits, '.', '_' or '-'"),
     ("key", lambda it: 0 < len(to_bytes(it)) <= _KEY_BYTES_MAX, f"1 to {_KEY_BYTES_MAX} bytes"),
     ("sort member", lambda it: len(to_bytes(it)) <= _SORT_BYTES_MAX, f"at most {_SORT_BYTES_MAX} bytes"),
@@ -39,11 +39,11 @@ _GROUPS: list[tuple[str, Callable[[Any], object], str]] = [
     ("term start stop", lambda it: not isinstance(it, float) or math.isfinite(it), "finite"),
     ("part", lambda it: [type(number) for number in it] == [int, int], "a pair such as (1, 4)"),
 ]
-_RULES = {name: (test, expected) for names, test, expected in _GROUPS for name in names.split()}
+_RULES = {name: (test, expected) for names, test, expected in _CONSTRAINTS for name in names.split()}
 
 
-class Parameters:
-    """The parameters of a function, without its first."""
+class ArgumentValidator:
+    """Validates arguments against a function's signature, ignoring its first parameter."""
 
     def __init__(self, function: Callable[..., object]) -> None:
         self._classes: dict[str, tuple[type, ...]] = {}
@@ -79,8 +79,8 @@ def _classes_of(hint: Any) -> tuple[type, ...]:
     return (int, float) if hint is float else (origin or hint,)
 
 
-def invalid(why: str) -> InvalidArgument:
-    return InvalidArgument(f"{why}; nothing was applied")
+def invalid(why: str) -> QuorateError:
+    return not_applied(InvalidArgument, why)
 
 
 def is_header(text: str) -> bool:
@@ -106,7 +106,7 @@ def to_body(value: Data) -> bytes:
 
 
 def millis(seconds: float) -> int:
-    """Rounds up, because a ttl of zero means "for ever"."""
+    """Converts to milliseconds. Rounds up, because a TTL of zero means no expiry."""
     return math.ceil(seconds * 1000)
 
 

@@ -33,7 +33,7 @@ def buckets(cluster: Cluster) -> Steps[list[Json]]:
 
 def get_bucket(cluster: Cluster, name: str) -> Steps[Json]:
     """Returns the settings of a bucket."""
-    return call(cluster, Request("GET", f"/v1/buckets/{name}"), _bucket_of)
+    return call(cluster, Request("GET", f"/v1/buckets/{name}"), _parse_bucket)
 
 
 def put_bucket(
@@ -47,35 +47,35 @@ def put_bucket(
     """Creates a bucket, or changes the given settings. `feed` is how long changes are kept, in seconds."""
     given = {"ttl_ms": ttl, "feed_ms": feed}
     times = {field: millis(seconds) for field, seconds in given.items() if seconds is not None}
-    return call(cluster, _put(f"/v1/buckets/{name}", {**settings, **times}), _bucket_of)
+    return call(cluster, _put(f"/v1/buckets/{name}", {**settings, **times}), _parse_bucket)
 
 
 def drop_bucket(cluster: Cluster, name: str) -> Steps[None]:
     """Drops a bucket with all its keys."""
-    return call(cluster, Request("DELETE", f"/v1/buckets/{name}"), _done)
+    return call(cluster, Request("DELETE", f"/v1/buckets/{name}"), _expect_success)
 
 
 def put_index(cluster: Cluster, bucket: str, name: str, pointer: str, *, number: bool = False) -> Steps[None]:
     """Creates an index on a field of JSON values, such as "/email". Nodes build it in the background."""
     body = {"pointer": pointer, "kind": "number" if number else "text"}
-    return call(cluster, _put(f"/v1/buckets/{bucket}/indexes/{name}", body), _done)
+    return call(cluster, _put(f"/v1/buckets/{bucket}/indexes/{name}", body), _expect_success)
 
 
 def drop_index(cluster: Cluster, bucket: str, name: str) -> Steps[None]:
     """Drops an index."""
-    return call(cluster, Request("DELETE", f"/v1/buckets/{bucket}/indexes/{name}"), _done)
+    return call(cluster, Request("DELETE", f"/v1/buckets/{bucket}/indexes/{name}"), _expect_success)
 
 
 def _put(path: str, body: Json) -> Request:
     return Request("PUT", path, headers={"Content-Type": "application/json"}, body=json.dumps(body).encode())
 
 
-def _bucket_of(body: Json, _: Reply) -> Json:
+def _parse_bucket(body: Json, _: Reply) -> Json:
     if "mode" not in body:
         raise ValueError("no bucket")
     return body
 
 
-def _done(_: Json, reply: Reply) -> None:
+def _expect_success(_: Json, reply: Reply) -> None:
     if not 200 <= reply.status < 300:
         raise ValueError("no success")

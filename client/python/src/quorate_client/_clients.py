@@ -1,4 +1,4 @@
-"""The two clients. They check arguments and run operations, and decide nothing about the protocol."""
+"""The sync and async clients. They validate arguments and run operations, and contain no protocol logic."""
 
 import asyncio
 import functools
@@ -12,8 +12,8 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequen
 from contextlib import asynccontextmanager, contextmanager
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar
 
-from . import _buckets, _keys, _many, _ranges
-from ._arguments import Data, Parameters, is_header
+from . import _buckets, _keys, _multi_key, _ranges
+from ._arguments import ArgumentValidator, Data, is_header
 from ._cluster import Cluster, Config
 from ._drivers import iterate, iterate_async, run, run_async
 from ._errors import InvalidArgument
@@ -25,11 +25,11 @@ P = ParamSpec("P")
 T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., object])
 
-# An event loop has only weak references to its tasks.
-_releases: set[asyncio.Task[None]] = set()
+# Keeps background lock releases alive, because an event loop holds only weak references to tasks.
+_release_tasks: set[asyncio.Task[None]] = set()
 
 
-class _Base:
+class _BaseClient:
     def __init__(
         self,
         nodes: str | Sequence[str],
@@ -44,17 +44,19 @@ class _Base:
     ) -> None:
         """Takes the addresses of some nodes, such as `https://db1:8400`. It connects at the first call.
 
-        `ca` is the file of the CA to trust, instead of the system's.
+        `ca` is the certificate file of the CA to trust instead of the system's CAs.
 
-        `timeout` bounds a call with its time in the queue and all its retries, in seconds. Without one, a
-        call has 10 seconds, and its time in a queue that moves does not count. `max_connections` calls run
-        at once in each process or event loop. Waits, feeds and the renewals of locks do not count.
+        `timeout` limits a call in seconds, including queueing and retries. The default is 10 seconds, not
+        counting time in a queue that is advancing. Each process or event loop runs up to `max_connections`
+        calls concurrently, not counting waits, feeds and lock renewals.
 
-        The client uses only nodes of `site`, by default that of the first answer. It stays with one node
-        until that fails. With `shuffle=False` it tries them in the given order. With `discover`, it then
-        tries the site's other nodes, unless an address has a path, as that of a proxy does.
+        The client uses only nodes of `site`, which defaults to the site of the first node to respond. It uses
+        one node until that node fails. With `shuffle=False`, it tries the addresses in order. With
+        `discover`, it then tries the site's other nodes, unless an address has a path, as behind a proxy.
         """
-        Parameters(_Base.__init__).check((), {name: it for name, it in locals().items() if name != "self"})
+        ArgumentValidator(_BaseClient.__init__).check(
+            (), {name: it for name, it in locals().items() if name != "self"}
+        )
         addresses = [Address.parse(str(node)) for node in ([nodes] if isinstance(nodes, str) else nodes)]
         if not addresses:
             raise InvalidArgument("give the address of at least one node, such as http://127.0.0.1:8400")
@@ -64,7 +66,9 @@ class _Base:
         if not token or not is_header(token):
             raise InvalidArgument("invalid token; create one with `quorate tls token`")
         discover = discover and not any(address.path for address in addresses)
-        config = Config(addresses, token, _tls(addresses, ca), timeout, site, discover, max_connections)
+        config = Config(
+            addresses, token, _tls_context(addresses, ca), timeout, site, discover, max_connections
+        )
         self._cluster = Cluster(config, self._running_loop)
 
     @staticmethod
@@ -72,7 +76,7 @@ class _Base:
         return None
 
 
-def _tls(
+def _tls_context(
     addresses: list[Address], ca: str | os.PathLike[str] | ssl.SSLContext | None
 ) -> ssl.SSLContext | None:
     if not any(address.scheme == "https" for address in addresses):
@@ -88,7 +92,7 @@ def _tls(
 
 
 def _documented_as(operation: Callable[..., object]) -> Callable[[F], F]:
-    """Gives a method the text and the parameters of an operation, as `help` shows them."""
+    """Copies an operation's docstring and signature to a method, for `help`."""
 
     def decorate(method: F) -> F:
         cluster, *others = inspect.signature(operation).parameters.values()
@@ -100,10 +104,10 @@ def _documented_as(operation: Callable[..., object]) -> Callable[[F], F]:
     return decorate
 
 
-def _blocking(
+def _sync_method(
     operation: Callable[Concatenate[Cluster, P], Steps[T]],
 ) -> Callable[Concatenate["Client", P], T]:
-    parameters = Parameters(operation)
+    parameters = ArgumentValidator(operation)
 
     @_documented_as(operation)
     def method(self: "Client", /, *args: P.args, **kwargs: P.kwargs) -> T:
@@ -113,10 +117,10 @@ def _blocking(
     return method
 
 
-def _iterating(
+def _sync_iterator(
     operation: Callable[Concatenate[Cluster, P], Stream[T]],
 ) -> Callable[Concatenate["Client", P], Iterator[T]]:
-    parameters = Parameters(operation)
+    parameters = ArgumentValidator(operation)
 
     @_documented_as(operation)
     def method(self: "Client", /, *args: P.args, **kwargs: P.kwargs) -> Iterator[T]:
@@ -126,10 +130,10 @@ def _iterating(
     return method
 
 
-def _awaiting(
+def _async_method(
     operation: Callable[Concatenate[Cluster, P], Steps[T]],
 ) -> Callable[Concatenate["AsyncClient", P], Coroutine[Any, Any, T]]:
-    parameters = Parameters(operation)
+    parameters = ArgumentValidator(operation)
 
     @_documented_as(operation)
     async def method(self: "AsyncClient", /, *args: P.args, **kwargs: P.kwargs) -> T:
@@ -139,10 +143,10 @@ def _awaiting(
     return method
 
 
-def _streaming(
+def _async_iterator(
     operation: Callable[Concatenate[Cluster, P], Stream[T]],
 ) -> Callable[Concatenate["AsyncClient", P], AsyncIterator[T]]:
-    parameters = Parameters(operation)
+    parameters = ArgumentValidator(operation)
 
     @_documented_as(operation)
     def method(self: "AsyncClient", /, *args: P.args, **kwargs: P.kwargs) -> AsyncIterator[T]:
@@ -152,36 +156,36 @@ def _streaming(
     return method
 
 
-class Client(_Base):
-    """A client that blocks. Threads may share it. A forked process opens connections of its own."""
+class Client(_BaseClient):
+    """A blocking, thread-safe client. A forked process opens its own connections."""
 
-    get = _blocking(_keys.get)
-    put = _blocking(_keys.put)
-    patch = _blocking(_keys.patch)
-    delete = _blocking(_keys.delete)
-    get_many = _blocking(_many.get_many)
-    put_many = _blocking(_many.put_many)
-    patch_many = _blocking(_many.patch_many)
-    delete_many = _blocking(_many.delete_many)
-    update = _blocking(_keys.update)
-    edit = _blocking(_keys.edit)
-    wait = _blocking(_keys.wait)
-    renew = _blocking(_keys.renew)
-    increment = _blocking(_keys.increment)
-    counter = _blocking(_keys.counter)
-    append = _blocking(_keys.append)
-    add = _blocking(_keys.add)
-    remove = _blocking(_keys.remove)
-    items = _iterating(_ranges.items)
-    find = _iterating(_ranges.find)
-    keys = _iterating(_ranges.keys)
-    feed = _iterating(_ranges.feed)
-    buckets = _blocking(_buckets.buckets)
-    get_bucket = _blocking(_buckets.get_bucket)
-    put_bucket = _blocking(_buckets.put_bucket)
-    drop_bucket = _blocking(_buckets.drop_bucket)
-    put_index = _blocking(_buckets.put_index)
-    drop_index = _blocking(_buckets.drop_index)
+    get = _sync_method(_keys.get)
+    put = _sync_method(_keys.put)
+    patch = _sync_method(_keys.patch)
+    delete = _sync_method(_keys.delete)
+    get_many = _sync_method(_multi_key.get_many)
+    put_many = _sync_method(_multi_key.put_many)
+    patch_many = _sync_method(_multi_key.patch_many)
+    delete_many = _sync_method(_multi_key.delete_many)
+    update = _sync_method(_keys.update)
+    edit = _sync_method(_keys.edit)
+    wait = _sync_method(_keys.wait)
+    renew = _sync_method(_keys.renew)
+    increment = _sync_method(_keys.increment)
+    counter = _sync_method(_keys.counter)
+    append = _sync_method(_keys.append)
+    add = _sync_method(_keys.add)
+    remove = _sync_method(_keys.remove)
+    items = _sync_iterator(_ranges.items)
+    find = _sync_iterator(_ranges.find)
+    keys = _sync_iterator(_ranges.keys)
+    feed = _sync_iterator(_ranges.feed)
+    buckets = _sync_method(_buckets.buckets)
+    get_bucket = _sync_method(_buckets.get_bucket)
+    put_bucket = _sync_method(_buckets.put_bucket)
+    drop_bucket = _sync_method(_buckets.drop_bucket)
+    put_index = _sync_method(_buckets.put_index)
+    drop_index = _sync_method(_buckets.drop_index)
 
     @contextmanager
     def lock(
@@ -189,17 +193,17 @@ class Client(_Base):
     ) -> Iterator[Lock]:
         """Holds a key of a strong bucket as a lock, for a `with` block. A thread renews it.
 
-        Waits until the lock is free; after `wait` seconds, raises `Conflict` or `Unavailable`. The lock
-        outlasts a dead holder by `lease` seconds. If it was lost, the end of the block raises `LockLost`.
-        So does a release that no node confirms; the lock then ends with its lease.
+        Waits until the lock is free; after `wait` seconds, raises `Conflict` or `Unavailable`. A dead
+        holder's lock expires after `lease` seconds. Leaving the block raises `LockLost` if the lock was lost,
+        or if no node confirms the release; the lock is then freed when its lease expires.
         """
-        _LOCK.check((bucket, key), {"lease": lease, "wait": wait, "holder": holder})
+        _LOCK_VALIDATOR.check((bucket, key), {"lease": lease, "wait": wait, "holder": holder})
         lock = Lock(self._cluster, bucket, key, lease, holder)
-        renewer = threading.Thread(target=run, args=[lock._keep()], name="quorate-lock", daemon=True)
+        renewer = threading.Thread(target=run, args=[lock._renew_loop()], name="quorate-lock", daemon=True)
 
         def release() -> None:
-            if lock._is_own():
-                lock._end()
+            if lock._is_same_process():
+                lock._stop_renewing()
                 if renewer.is_alive():
                     renewer.join()
                 run(lock._release())
@@ -212,13 +216,13 @@ class Client(_Base):
             finally:
                 release()
         except BaseException:
-            release()  # An interrupt may have struck the first one.
+            release()  # `KeyboardInterrupt` may have interrupted the first release.
             raise
         lock._raise_if_lost()
 
     def close(self) -> None:
         """Closes the connections. A later call opens new ones."""
-        self._cluster.pools.own().close()
+        self._cluster.pools.current().close()
 
     def __enter__(self) -> Self:
         return self
@@ -227,55 +231,55 @@ class Client(_Base):
         self.close()
 
 
-_LOCK = Parameters(Client.lock)
+_LOCK_VALIDATOR = ArgumentValidator(Client.lock)
 
 
-class AsyncClient(_Base):
+class AsyncClient(_BaseClient):
     """A client for asyncio, with the methods of `Client`. A write that is cancelled may still be applied."""
 
-    get = _awaiting(_keys.get)
-    put = _awaiting(_keys.put)
-    patch = _awaiting(_keys.patch)
-    delete = _awaiting(_keys.delete)
-    get_many = _awaiting(_many.get_many)
-    put_many = _awaiting(_many.put_many)
-    patch_many = _awaiting(_many.patch_many)
-    delete_many = _awaiting(_many.delete_many)
-    update = _awaiting(_keys.update)
-    edit = _awaiting(_keys.edit)
-    wait = _awaiting(_keys.wait)
-    renew = _awaiting(_keys.renew)
-    increment = _awaiting(_keys.increment)
-    counter = _awaiting(_keys.counter)
-    append = _awaiting(_keys.append)
-    add = _awaiting(_keys.add)
-    remove = _awaiting(_keys.remove)
-    items = _streaming(_ranges.items)
-    find = _streaming(_ranges.find)
-    keys = _streaming(_ranges.keys)
-    feed = _streaming(_ranges.feed)
-    buckets = _awaiting(_buckets.buckets)
-    get_bucket = _awaiting(_buckets.get_bucket)
-    put_bucket = _awaiting(_buckets.put_bucket)
-    drop_bucket = _awaiting(_buckets.drop_bucket)
-    put_index = _awaiting(_buckets.put_index)
-    drop_index = _awaiting(_buckets.drop_index)
+    get = _async_method(_keys.get)
+    put = _async_method(_keys.put)
+    patch = _async_method(_keys.patch)
+    delete = _async_method(_keys.delete)
+    get_many = _async_method(_multi_key.get_many)
+    put_many = _async_method(_multi_key.put_many)
+    patch_many = _async_method(_multi_key.patch_many)
+    delete_many = _async_method(_multi_key.delete_many)
+    update = _async_method(_keys.update)
+    edit = _async_method(_keys.edit)
+    wait = _async_method(_keys.wait)
+    renew = _async_method(_keys.renew)
+    increment = _async_method(_keys.increment)
+    counter = _async_method(_keys.counter)
+    append = _async_method(_keys.append)
+    add = _async_method(_keys.add)
+    remove = _async_method(_keys.remove)
+    items = _async_iterator(_ranges.items)
+    find = _async_iterator(_ranges.find)
+    keys = _async_iterator(_ranges.keys)
+    feed = _async_iterator(_ranges.feed)
+    buckets = _async_method(_buckets.buckets)
+    get_bucket = _async_method(_buckets.get_bucket)
+    put_bucket = _async_method(_buckets.put_bucket)
+    drop_bucket = _async_method(_buckets.drop_bucket)
+    put_index = _async_method(_buckets.put_index)
+    drop_index = _async_method(_buckets.drop_index)
 
     @asynccontextmanager
     async def lock(
         self, bucket: str, key: Data, *, lease: float = 10, wait: float = math.inf, holder: str = ""
     ) -> AsyncIterator[Lock]:
         """As `Client.lock`, for `async with`. A task renews the lock, so a blocked event loop loses it."""
-        _LOCK.check((bucket, key), {"lease": lease, "wait": wait, "holder": holder})
+        _LOCK_VALIDATOR.check((bucket, key), {"lease": lease, "wait": wait, "holder": holder})
         lock = Lock(self._cluster, bucket, key, lease, holder)
         renewer = None
         try:
             await run_async(lock._acquire(wait))
-            renewer = asyncio.create_task(run_async(lock._keep()))
+            renewer = asyncio.create_task(run_async(lock._renew_loop()))
             yield lock
         finally:
-            if lock._is_own():
-                lock._end()
+            if lock._is_same_process():
+                lock._stop_renewing()
                 if renewer:
                     renewer.cancel()
                 await _release(lock)
@@ -283,7 +287,7 @@ class AsyncClient(_Base):
 
     async def aclose(self) -> None:
         """Closes the connections. A later call opens new ones."""
-        self._cluster.pools.own().close()
+        self._cluster.pools.current().close()
 
     async def __aenter__(self) -> Self:
         return self
@@ -300,9 +304,9 @@ async def _release(lock: Lock) -> None:
     try:
         await run_async(lock._release())
     except (asyncio.CancelledError, KeyboardInterrupt):
-        # A task of its own finishes the release, however often the caller is cancelled.
+        # Finish the release in a separate task, which survives repeated cancellation of the caller.
         task = asyncio.create_task(run_async(lock._release()))
-        _releases.add(task)
-        task.add_done_callback(_releases.discard)
+        _release_tasks.add(task)
+        task.add_done_callback(_release_tasks.discard)
         await asyncio.shield(task)
         raise

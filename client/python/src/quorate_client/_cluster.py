@@ -1,6 +1,6 @@
-"""What a client knows of the cluster: its site, its nodes and their health, and its time.
+"""The client's view of the cluster: its site, its nodes and their health, and the cluster time.
 
-Threads share it without a mutex. A race only changes which node is asked, or the budget by a token.
+Threads share it without a mutex. A race affects only the choice of node, or one token of the retry budget.
 """
 
 import json
@@ -14,19 +14,19 @@ from dataclasses import dataclass
 
 from ._errors import InvalidArgument
 from ._http import Address, Deadline, Reply
-from ._ids import Ids
-from ._pool import Lane, Local, Pool, Queue, queues
+from ._op_ids import OpIdAllocator
+from ._pool import AdmissionQueue, ConnectionPool, ProcessLocal, TrafficClass, queues
 from ._steps import Steps, Timer
 
-_TIMEOUT = 10
+_DEFAULT_TIMEOUT = 10
 
 
 @dataclass(eq=False, slots=True)
 class Node:
     address: Address
-    is_given: bool
-    is_proven: bool
-    """False for a discovered node until it has answered: its address may be of no use from here."""
+    is_seed: bool
+    is_verified: bool
+    """False for a discovered node until it responds, because its address may be unreachable from here."""
     failed_at: float = -math.inf
     avoided_until: float = -math.inf
 
@@ -35,12 +35,12 @@ class Node:
         self.avoided_until = self.failed_at + seconds
 
     def rank(self) -> tuple[bool, bool, float]:
-        """The lowest is asked first. So a client stays with one node until that fails."""
-        return self.avoided_until > time.monotonic(), not self.is_given, self.failed_at
+        """The sort key for choosing a node, lowest first. It keeps a client on one node until that fails."""
+        return self.avoided_until > time.monotonic(), not self.is_seed, self.failed_at
 
 
 class RetryBudget:
-    """A token bucket. A retry takes a token; successes and time bring them back."""
+    """A token bucket. Each retry costs a token; successes and elapsed time refill it."""
 
     _PER_SECOND = 10
     _PER_SUCCESS = 0.5
@@ -63,7 +63,7 @@ class RetryBudget:
         return True
 
 
-@dataclass(frozen=True, repr=False)  # No error report may show the token.
+@dataclass(frozen=True, repr=False)  # No repr, to keep the token out of error reports.
 class Config:
     addresses: list[Address]
     token: str
@@ -75,8 +75,8 @@ class Config:
 
 
 @dataclass(slots=True)
-class Message:
-    """An HTTP request, without what all requests have."""
+class HttpRequest:
+    """An HTTP request, without the headers common to all requests."""
 
     method: str
     target: str
@@ -89,30 +89,30 @@ class Cluster:
     def __init__(self, config: Config, running_loop: Callable[[], AbstractEventLoop | None]) -> None:
         self._config = config
         self._running_loop = running_loop
-        self._queues = Local(lambda: queues(config.max_connections))
-        self._given = [Node(address, is_given=True, is_proven=True) for address in config.addresses]
-        self.nodes = self._given
+        self._queues = ProcessLocal(lambda: queues(config.max_connections))
+        self._seeds = [Node(address, is_seed=True, is_verified=True) for address in config.addresses]
+        self.nodes = self._seeds
         self.site = config.site
-        self.mixed_sites: str | None = None
-        """Why no call is made any more, once the given addresses are known to be of several sites."""
+        self.mixed_sites_error: str | None = None
+        """The error message for all further calls, once the seed addresses are found to span sites."""
         self.discovered_at = -math.inf
         self.has_time = False
-        self.pools = Local(lambda: Pool(config.tls, config.max_connections))
-        # When a node dies, all requests in flight need a token at once.
+        self.pools = ProcessLocal(lambda: ConnectionPool(config.tls, config.max_connections))
+        # When a node dies, all requests in flight need a retry token at the same time.
         self.budget = RetryBudget(max(100, 2 * config.max_connections))
-        self.ids = Ids()
+        self.ids = OpIdAllocator()
 
     def timer(self, timeout: float | None = None) -> Timer:
-        """Starts the timer of a call, which may have a timeout of its own."""
+        """Starts the timer of a call. `timeout` overrides the client's timeout."""
         timeout = timeout or self._config.timeout
-        return Timer(timeout or _TIMEOUT, is_strict=timeout is not None)
+        return Timer(timeout or _DEFAULT_TIMEOUT, is_strict=timeout is not None)
 
-    def queue(self, lane: Lane) -> Queue:
-        # An event loop that has stopped must not hold up the calls of another.
-        return self._queues.own(self._running_loop())[lane]
+    def queue(self, traffic: TrafficClass) -> AdmissionQueue:
+        # Each event loop has its own queues, so that a stopped loop cannot block the calls of another.
+        return self._queues.current(self._running_loop())[traffic]
 
-    def exchange(self, node: Node, message: Message, deadline: Deadline) -> Steps[Reply]:
-        """Sends one request, and learns the site and the time from its answer."""
+    def exchange(self, node: Node, message: HttpRequest, deadline: Deadline) -> Steps[Reply]:
+        """Sends one request, and learns the site and the time from its response."""
         address = node.address
         head = (
             f"{message.method} {address.path}{message.target} HTTP/1.1\r\nHost: {address.authority}\r\n"
@@ -126,32 +126,34 @@ class Cluster:
             head += f"{name}: {value}\r\n"
         request = f"{head}\r\n".encode() + message.body
         sent = time.monotonic()
-        reply = yield from self.pools.own().exchange(address, request, deadline, message.wait)
-        # An unproven node that refuses the token may be of another cluster.
-        if node.is_proven or reply.status == 200:
-            self.has_time = self.ids.heard(reply.header(b"x-quorate-time"), sent)
+        reply = yield from self.pools.current().exchange(address, request, deadline, message.wait)
+        # Ignore the time and site in an unverified node's error: it may belong to another cluster.
+        if node.is_verified or reply.status == 200:
+            self.has_time = self.ids.observe_time(reply.header(b"x-quorate-time"), sent)
             site = reply.header(b"x-quorate-site")
             if site and site != self.site:
                 self._learn_site(node, site)
         return reply
 
     def learn_nodes(self, source: Node, reply: Reply) -> bool:
-        """Takes the answer to `GET /v1/nodes`. False if it is no list of nodes."""
+        """Updates the node list from a `GET /v1/nodes` response. Returns False if that is malformed."""
         try:
             members = json.loads(reply.body)["nodes"]
             sites = {Address.parse(f"{source.address.scheme}://{it['http']}"): it["site"] for it in members}
         except (ValueError, LookupError, TypeError, InvalidArgument):
             return False
-        for node in self._given:
+        for node in self._seeds:
             if site := sites.pop(node.address, None):
                 self._learn_site(node, site)
         if self._config.discover:
             known = {node.address: node for node in self.nodes}
-            own = [address for address, site in sites.items() if site == self.site]
+            in_site = [address for address, site in sites.items() if site == self.site]
             # Processes order the nodes differently, so they do not all fail over to the same one.
-            own.sort(key=lambda address: hash((address, os.getpid())))
-            found = [known.get(address) or Node(address, is_given=False, is_proven=False) for address in own]
-            self.nodes = self._given + found
+            in_site.sort(key=lambda address: hash((address, os.getpid())))
+            discovered = [
+                known.get(address) or Node(address, is_seed=False, is_verified=False) for address in in_site
+            ]
+            self.nodes = self._seeds + discovered
         return True
 
     def _learn_site(self, node: Node, site: str) -> None:
@@ -159,8 +161,7 @@ class Cluster:
         if site == self.site:
             return
         node.avoid(math.inf)
-        if node.is_given and not self._config.site:
-            self.mixed_sites = (
-                f"the addresses span several sites: {node.address} is in {site!r}, not in {self.site!r}; "
-                "nothing was applied. Give the addresses of one site, or choose one with `site`"
+        if node.is_seed and not self._config.site:
+            self.mixed_sites_error = (
+                f"the addresses span several sites: {node.address} is in {site!r}, not in {self.site!r}"
             )

@@ -16,7 +16,7 @@ from ._steps import Emit, Pause, Poll, Signal, Step, Steps, Stream
 
 T = TypeVar("T")
 
-# An event loop that cannot watch sockets, as the default one of Windows, tries them after so many seconds.
+# The polling interval in seconds for event loops that cannot watch sockets, such as Windows's default.
 _POLL_INTERVAL = 0.005
 
 
@@ -29,7 +29,7 @@ def run(steps: Steps[T]) -> T:
         value: T = end.value
         return value
     finally:
-        # After an interrupt, the operation gives back its socket and its place in the pool.
+        # After an interrupt, closing the generator releases its socket and its queue permit.
         steps.close()
 
 
@@ -119,7 +119,7 @@ async def _poll_async(loop: asyncio.AbstractEventLoop, step: Poll) -> None:
             watch(step.descriptor, ready.set)
             await _pause_async(loop, step.seconds, ready)
         finally:
-            # A forked process shares the kernel's list of watched sockets with its parent.
+            # A forked child shares the kernel's watch list, and must not unregister its parent's socket.
             if os.getpid() == pid:
                 unwatch(step.descriptor)
     except NotImplementedError:

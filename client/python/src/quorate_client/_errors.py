@@ -8,16 +8,16 @@ class QuorateError(Exception):
     """False if the write was certainly not applied."""
 
     code = "internal"
-    """The kind of the error, in the words of the command line and of HTTP."""
+    """The error code, as in the HTTP API and the command line."""
 
     limit: str | None = None
-    """The name of the resource limit that has caused the error, if one has."""
+    """The name of the resource limit that caused the error, if any."""
 
     cause_code: str | None = None
     """Why a node rejected the call, such as `read_quorum`, where `code` is not specific enough."""
 
     _is_definite = False  # No attempt of the write was applied, not even an earlier one.
-    _is_final = False  # No retry follows, whatever the code.
+    _is_final = False  # If true, the error is not retried, regardless of its code.
     _retry_after = 0.0
     _without_outcome: str | None = None  # The problem and the advice, if the text also states an outcome.
 
@@ -33,7 +33,7 @@ class UnknownOutcome(QuorateError):
 
 
 class Unavailable(QuorateError):
-    """Too few nodes are within reach, or they are busy. Try again later."""
+    """Too few nodes are reachable, or they are overloaded. Try again later."""
 
     code = "unavailable"
 
@@ -45,7 +45,7 @@ class Conflict(QuorateError):
 
 
 class LockLost(Conflict):
-    """Somebody else may have had the lock before its block ended. The block's writes are not undone."""
+    """Another client may have acquired the lock during the `with` block, whose writes are not undone."""
 
 
 class NotFound(QuorateError):
@@ -55,13 +55,13 @@ class NotFound(QuorateError):
 
 
 class InvalidArgument(QuorateError):
-    """The call is wrong, and would fail again."""
+    """The call is invalid, and would fail again."""
 
     code = "invalid_argument"
 
 
 class Denied(QuorateError):
-    """The node refuses the token, its role, or the host name."""
+    """The node rejects the token, its role, or the host name."""
 
     code = "denied"
 
@@ -73,12 +73,12 @@ class Untrusted(QuorateError):
 
 
 class BadAnswer(QuorateError):
-    """Something other than a node has answered. A write that may have passed it is an `UnknownOutcome`."""
+    """The response did not come from a node. A write that may have reached one raises `UnknownOutcome`."""
 
     code = "bad_answer"
 
 
-BY_CODE: dict[str, type[QuorateError]] = {
+ERRORS_BY_CODE: dict[str, type[QuorateError]] = {
     "bad_context": InvalidArgument,
     "conflict": Conflict,
     "counter_full": Conflict,
@@ -100,7 +100,7 @@ BY_CODE: dict[str, type[QuorateError]] = {
 }
 
 
-def coded(error: QuorateError, code: str) -> QuorateError:
+def with_code(error: QuorateError, code: str) -> QuorateError:
     error.code = code
     return error
 
@@ -112,7 +112,7 @@ def not_applied(kind: type[QuorateError], problem: str, advice: str = "") -> Quo
     return error
 
 
-def converted(error: QuorateError, kind: type[QuorateError]) -> QuorateError:
+def convert_error(error: QuorateError, kind: type[QuorateError]) -> QuorateError:
     """Returns an error of another class with the same text and cause."""
     other = kind(str(error))
     other.cause_code = error.cause_code

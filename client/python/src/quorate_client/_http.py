@@ -1,4 +1,4 @@
-"""HTTP/1.1 on sockets that never block, with llhttp as the parser.
+"""HTTP/1.1 on non-blocking sockets, with llhttp as the parser.
 
 A connection belongs to no thread or event loop. TLS runs in memory, so closing a connection sends nothing:
 a forked process can close its copy without harm to the parent.
@@ -51,7 +51,7 @@ class Reply(NamedTuple):
     body: bytes
 
     def header(self, name: bytes) -> str:
-        """Takes the name in lower case. A missing header is empty."""
+        """Returns a header by its lower-case name, or "" if it is missing."""
         return self.headers.get(name, b"").decode("latin-1")
 
 
@@ -61,16 +61,16 @@ class Deadline:
     def __init__(self, timer: Timer, seconds: float) -> None:
         self.timer = timer
         self._seconds = seconds
-        self._reserved = timer.left() - seconds
+        self._reserved = timer.remaining() - seconds
 
-    def left(self) -> float:
-        return self.timer.left() - self._reserved
+    def remaining(self) -> float:
+        return self.timer.remaining() - self._reserved
 
     def poll(self, sock: socket.socket, *, for_writing: bool = False) -> Steps[None]:
-        left = self.left()
-        if left <= 0:
+        remaining = self.remaining()
+        if remaining <= 0:
             raise TimeoutError("timed out")
-        return self.timer.wait(Poll(min(left, self._seconds / 4), sock.fileno(), for_writing))
+        return self.timer.wait(Poll(min(remaining, self._seconds / 4), sock.fileno(), for_writing))
 
 
 class Connection:
@@ -82,9 +82,9 @@ class Connection:
     idle_since = 0.0
 
     def open(self, address: Address, tls: ssl.SSLContext | None, deadline: Deadline) -> Steps[None]:
-        targets = yield from resolve(address.host, address.port, deadline.timer, deadline.left() / 2)
+        targets = yield from resolve(address.host, address.port, deadline.timer, deadline.remaining() / 2)
         while True:
-            share = Deadline(deadline.timer, deadline.left() / len(targets))
+            share = Deadline(deadline.timer, deadline.remaining() / len(targets))
             try:
                 yield from self._connect(*targets.pop(0), share)
                 break
@@ -94,14 +94,14 @@ class Connection:
                     raise
         if address.scheme == "https":
             assert tls
-            yield from self._shake_hands(tls, address.host, deadline)
+            yield from self._handshake(tls, address.host, deadline)
 
     def close(self) -> None:
         if hasattr(self, "_socket"):
             self._socket.close()
 
-    def is_quiet(self) -> bool:
-        """False if the peer has closed this idle connection, or has sent what nobody asked for."""
+    def is_alive(self) -> bool:
+        """False if the peer has closed this idle connection, or has sent unsolicited data."""
         try:
             self._socket.recv(1)
         except OSError as error:
@@ -116,7 +116,7 @@ class Connection:
         try:
             yield from self._send(request, deadline)
         except ConnectionError:
-            # A peer that refuses a long body may answer and hang up before it has read all.
+            # A peer that rejects a large body may respond and disconnect before reading all of it.
             return (yield from self._read_reply(deadline))
         yield from deadline.poll(self._socket)
         return (yield from self._read_reply(deadline))
@@ -135,27 +135,27 @@ class Connection:
                 self._socket.getpeername()
                 return
 
-    def _shake_hands(self, tls: ssl.SSLContext, host: str, deadline: Deadline) -> Steps[None]:
+    def _handshake(self, tls: ssl.SSLContext, host: str, deadline: Deadline) -> Steps[None]:
         self._incoming = ssl.MemoryBIO()
         self._outgoing = ssl.MemoryBIO()
         self._tls = tls.wrap_bio(self._incoming, self._outgoing, server_hostname=host)
         while True:
             with suppress(ssl.SSLWantReadError):
-                # The last message of the handshake leaves with the first request.
+                # The last handshake message is sent together with the first request.
                 return self._tls.do_handshake()
             yield from self._send(self._outgoing.read(), deadline)
             yield from self._receive_records(deadline)
 
     def _send(self, data: bytes, deadline: Deadline) -> Steps[None]:
-        rest = memoryview(data)
-        while rest:
+        unsent = memoryview(data)
+        while unsent:
             try:
-                rest = rest[self._socket.send(rest) :]
+                unsent = unsent[self._socket.send(unsent) :]
             except BlockingIOError:
                 yield from deadline.poll(self._socket, for_writing=True)
 
     def _receive(self, deadline: Deadline) -> Steps[bytes]:
-        # The socket comes before the deadline: an answer that has arrived is never a timeout.
+        # Read before checking the deadline, so that a response that has already arrived never times out.
         while True:
             try:
                 return self._socket.recv(_READ_BYTES)
@@ -179,7 +179,7 @@ class Connection:
         fields: dict[bytes, bytes] = {}
         chunks: list[bytes] = []
         events: list[str] = []
-        # Only built-in callbacks: the parser would turn an interrupt of Python code into an error of its own.
+        # Use only built-in callbacks: the parser would wrap a `KeyboardInterrupt` from Python code.
         callbacks = SimpleNamespace(
             on_message_begin=partial(events.append, "begin"),
             on_header=fields.__setitem__,

@@ -1,4 +1,4 @@
-"""JSON that rounds no number, and the merge patch (RFC 7396) between two documents."""
+"""JSON with lossless numbers, and the merge patch (RFC 7396) between two documents."""
 
 import json
 import math
@@ -8,42 +8,42 @@ from typing import Any
 
 from ._arguments import invalid
 
-# Far more than a node takes. It ends a value that contains itself.
+# Stops the recursion on a circular value. Far above the nesting depth that a node accepts.
 _DEPTH_MAX = 100
 
 
-def _fraction(text: str) -> float | Decimal:
+def _parse_float(text: str) -> float | Decimal:
     try:
         exact = Decimal(text)
     except InvalidOperation:
-        return math.nan  # Not even a Decimal has such an exponent.
+        return math.nan  # The exponent is out of range even for a Decimal.
     return float(text) if Decimal(repr(float(text))) == exact else exact
 
 
-def _integer(text: str) -> int | Decimal:
+def _parse_int(text: str) -> int | Decimal:
     try:
         return int(text)
     except ValueError:
         return Decimal(text)  # Python limits the digits that `int` converts.
 
 
-class _Spelled:
+class _VerbatimNumber:
     """A number that `encode` writes as it was read. Arithmetic gives a plain number."""
 
     text = ""
 
 
-class _Int(_Spelled, int): ...
+class _Int(_VerbatimNumber, int): ...
 
 
-class _Float(_Spelled, float): ...
+class _Float(_VerbatimNumber, float): ...
 
 
-class _Decimal(_Spelled, Decimal): ...
+class _Decimal(_VerbatimNumber, Decimal): ...
 
 
-def _spelled(text: str) -> object:
-    plain = _integer(text) if text.lstrip("-").isdigit() else _fraction(text)
+def _parse_verbatim(text: str) -> object:
+    plain = _parse_int(text) if text.lstrip("-").isdigit() else _parse_float(text)
     if str(plain) == text:
         return plain
     number = {int: _Int, float: _Float, Decimal: _Decimal}[type(plain)](plain)
@@ -51,16 +51,16 @@ def _spelled(text: str) -> object:
     return number
 
 
-decode = json.JSONDecoder(parse_float=_fraction, parse_int=_integer).decode
-# Only for edits, because some serializers refuse subclasses of numbers.
-decode_spelled = json.JSONDecoder(parse_float=_spelled, parse_int=_spelled).decode
+decode = json.JSONDecoder(parse_float=_parse_float, parse_int=_parse_int).decode
+# Preserves the text of numbers. Used only for edits, because some serializers reject numeric subclasses.
+decode_verbatim = json.JSONDecoder(parse_float=_parse_verbatim, parse_int=_parse_verbatim).decode
 
 
 def encode(value: object, pointer: str = "") -> str:
-    """Unlike `json.dumps`, this writes a `Decimal`, and refuses NaN and names that are no strings."""
+    """Unlike `json.dumps`, this supports `Decimal`, and rejects NaN and non-string field names."""
     if pointer.count("/") > _DEPTH_MAX:
         raise invalid(f"the value at {pointer:.80} is nested too deeply, or contains itself")
-    if isinstance(value, _Spelled) and value.text:
+    if isinstance(value, _VerbatimNumber) and value.text:
         return value.text
     if value is None or isinstance(value, str | bool) or (isinstance(value, float) and math.isfinite(value)):
         return json.dumps(value, ensure_ascii=False)
@@ -69,7 +69,7 @@ def encode(value: object, pointer: str = "") -> str:
     if isinstance(value, list | tuple):
         return "[" + ",".join(encode(it, f"{pointer}/{at}") for at, it in enumerate(value)) + "]"
     if isinstance(value, Mapping):
-        fields = [(name, encode(it, _below(pointer, name))) for name, it in value.items()]
+        fields = [(name, encode(it, _child_pointer(pointer, name))) for name, it in value.items()]
         return "{" + ",".join(f"{encode(name)}:{text}" for name, text in fields) + "}"
     what = value if isinstance(value, float | Decimal) else type(value).__name__
     raise invalid(f"JSON cannot hold the {what} at {pointer}")
@@ -79,12 +79,12 @@ def diff(old: Mapping[str, Any], new: Mapping[str, Any], pointer: str = "") -> d
     """Returns the patch that names only the fields that differ."""
     patch: dict[str, Any] = {name: None for name in old if name not in new}
     for name, value in new.items():
-        below = _below(pointer, name)
+        child = _child_pointer(pointer, name)
         if isinstance(value, Mapping) and isinstance(old.get(name), Mapping):
-            if inner := diff(old[name], value, below):
+            if inner := diff(old[name], value, child):
                 patch[name] = inner
-        # Texts are compared, because Python takes True for 1.
-        elif name not in old or encode(old[name], below) != encode(value, below):
+        # Compare the encoded text, because `True == 1` in Python.
+        elif name not in old or encode(old[name], child) != encode(value, child):
             patch[name] = value
     return patch
 
@@ -102,7 +102,7 @@ def contains(document: object, part: object) -> bool:
     return document is part or any(contains(it, part) for it in fields)
 
 
-def _below(pointer: str, name: object) -> str:
+def _child_pointer(pointer: str, name: object) -> str:
     if not isinstance(name, str):
         raise invalid(f"the name at {pointer}/{name!r:.80} must be str")
     return f"{pointer}/{name.replace('~', '~0').replace('/', '~1')}"

@@ -9,12 +9,12 @@ from ._arguments import Data, Omitted, duration, invalid, is_header, to_body
 from ._call import Request, call
 from ._cluster import Cluster
 from ._errors import Conflict, InvalidArgument, QuorateError, Unavailable
-from ._json import contains, decode_spelled, diff, encode, sets_null
-from ._results import Got, Json, Written, got_of, written_of
+from ._json import contains, decode_verbatim, diff, encode, sets_null
+from ._results import Got, Json, Written, parse_got, parse_written
 from ._steps import Pause, Steps, Timer, backoff
 
-# The longest wait of one request. A node that hangs is noticed only after it, and proxies end long ones.
-WAIT_MAX = 5.0
+# The length of a long poll: below proxy timeouts. An unresponsive node is detected only after it.
+LONG_POLL_SECONDS = 5.0
 
 _JSON = "application/json"
 
@@ -23,10 +23,10 @@ Patch = Mapping[str, Any] | Data
 
 class Options(TypedDict, total=False):
     sort: Data
-    """Names an item, in a sorted bucket."""
+    """The sort key of an item, in a sorted bucket."""
     sites: int | Literal["all"]
     timeout: float | None
-    """For the whole call with its retries, instead of the client's."""
+    """Seconds for the whole call, including retries. Overrides the client's timeout."""
 
 
 class ReadOptions(Options, total=False):
@@ -58,21 +58,21 @@ def wait(
     """Waits until the key differs from the earlier read `unless`; without one, until it has a value.
 
     Returns None if nothing has changed in time. Test with `is None`: a deleted key's result is false too.
-    Outlasts nodes that are down meanwhile.
+    Keeps retrying while nodes are down.
     """
     timeout = options.pop("timeout", None)
     request = read_request(bucket, {"key": key, **options})
-    request.lane = "wait"
+    request.traffic = "wait"
     if unless is not ... and unless.context:
-        request.headers["If-None-Match"] = _tag(unless.context)
+        request.headers["If-None-Match"] = _etag(unless.context)
     deadline = time.monotonic() + seconds
     pauses = backoff()
     while True:
-        request.waits_until = min(deadline, time.monotonic() + WAIT_MAX)
+        request.waits_until = min(deadline, time.monotonic() + LONG_POLL_SECONDS)
         try:
             timer = cluster.timer(timeout)
             got = yield from call(
-                cluster, request, lambda json, it: None if it.status == 304 else got_of(json), timer
+                cluster, request, lambda json, it: None if it.status == 304 else parse_got(json), timer
             )
             if got is not None or (request.waits_until == deadline and time.monotonic() >= deadline):
                 return got
@@ -97,10 +97,10 @@ def put(
     again: str | None = None,
     **options: Unpack[WriteOptions],
 ) -> Steps[Written]:
-    """Writes a value. It replaces the values that `context` has seen, and becomes a sibling of all others.
+    """Writes a value. It replaces the values that `context` covers, and becomes a sibling of all others.
 
     `if_match` takes an earlier read, and raises `Conflict` if the key has changed since. Conditions are exact
-    only in strong buckets. A `ttl` of 0 means for ever. `again` takes the `op_id` of an `UnknownOutcome`.
+    only in strong buckets. A `ttl` of 0 means no expiry. `again` takes the `op_id` of an `UnknownOutcome`.
 
     In mode strong, `context` is a condition, and None requires a missing key. In lww, it protects nothing.
     """
@@ -159,10 +159,10 @@ def delete(
     again: str | None = None,
     **options: Unpack[WriteOptions],
 ) -> Steps[Written]:
-    """Deletes the values that `context` has seen. Without a context or a condition, it reads first.
+    """Deletes the values that `context` covers. Without a context or a condition, it reads first.
 
-    A `context` of None, as answers give it, has seen nothing. With siblings, it deletes nothing. A strong
-    key that has a value raises `Conflict`. In mode lww, the value is deleted whatever the context.
+    A `context` of None, which results may contain, covers no value. With siblings, it deletes nothing. A
+    strong key that has a value raises `Conflict`. In mode lww, the value is deleted whatever the context.
     """
     timer = cluster.timer(options.pop("timeout", None))
     request = write_request(
@@ -179,7 +179,7 @@ def delete(
         try:
             got = yield from _read(cluster, read_before(request, r), timer)
         except QuorateError as error:
-            raise request.verdict(error) from error.__cause__
+            raise request.final_error(error) from error.__cause__
         limit_delete(request, got)
     return (yield from send(cluster, request, timer))
 
@@ -195,21 +195,21 @@ def update(
     r: int | None = None,
     **options: Unpack[WriteOptions],
 ) -> Steps[Written]:
-    """Reads the key, and replaces its values (none, one or several) by what `merge` makes of them.
+    """Reads the key, and replaces its values (none, one or several) with the result of `merge`.
 
-    If another writer comes between, `merge` is called again. After `UnknownOutcome`, read the key: a second
+    If the key changes in between, `merge` is called again. After `UnknownOutcome`, read the key: a second
     update could apply the change twice.
 
-    The value keeps its expiry and its content type, unless `ttl` or `content_type` is given. Of siblings, it
-    takes the latest expiry, and the type of the newest. A `renew` between the read and the write is
-    preserved. With siblings, one that is still in progress, or across a partition, can be lost.
+    Unless `ttl` or `content_type` is given, the latest expiry and the newest sibling's content type are kept.
+    A `renew` between the read and the write is preserved. With siblings, a renewal can be lost if it is still
+    in progress or on the other side of a network partition.
     """
 
     def write(got: Got, value: Data, condition: Json, timer: Timer) -> Steps[Written]:
         request = write_request(
             "PUT", bucket, key, value, ttl=ttl, content_type=content_type, **condition, **options
         )
-        request.has_read = True
+        request.follows_read = True
         if got and ttl is None:
             _keep_expiry(request, got)
         if got and content_type is None:
@@ -222,14 +222,14 @@ def update(
             first = timer.half() if options.get("w") == 1 else timer
             return (yield from write(got, value, {"if_match": got}, first))
         except Unavailable:
-            if got.version is not None or timer.left() < timer.timeout / 10:
+            if got.version is not None or timer.remaining() < timer.timeout / 10:
                 raise
         # Outside strong buckets, the condition only makes siblings rarer. So write without it.
         return (yield from write(got, value, {"context": got.context}, timer))
 
     timer = cluster.timer(options.pop("timeout", None))
     read = read_before(write_request("PUT", bucket, key, **options), r)
-    return _read_and_write(cluster, read, lambda got: replace(got, merge(got.values)), timer)
+    return _read_modify_write(cluster, read, lambda got: replace(got, merge(got.values)), timer)
 
 
 def edit(
@@ -246,52 +246,52 @@ def edit(
 
     A missing document is an empty dict. None is a value; `del` removes a field. A number keeps its text
     unless `change` replaces it. Concurrent edits of other fields survive. In a strong bucket, the edit is
-    atomic: `change` is called again if another writer comes between.
+    atomic: `change` is called again if the key changes in between.
     """
 
     def write(got: Got) -> Steps[Written]:
         stored = got.values[0].decode() if got.document else "{}"
-        document = decode_spelled(stored)
+        document = decode_verbatim(stored)
         result = change(document)
-        fields = diff(decode_spelled(stored), document)
+        fields = diff(decode_verbatim(stored), document)
         is_copy = not fields and isinstance(result, Mapping) and not contains(document, result)
         if is_copy or inspect.isawaitable(result):
             raise invalid("`change` must alter the document in place, and not be async")
         request = patch_request(bucket, key, fields, context=got.context, ttl=ttl, **options)
         if sets_null(fields, document):
-            # Only a put can store a null. A lone surrogate becomes the escape that it was read from.
+            # Only a put can store a null. Lone surrogates are written back as JSON escapes.
             whole = encode(document).encode(errors="backslashreplace")
             request = write_request(
                 "PUT", bucket, key, whole, context=got.context, ttl=ttl, content_type=_JSON, **options
             )
             if got:
                 _keep_content_type(request, got)
-            # A document keeps its expiry by itself.
+            # The node preserves a document's expiry, so only other modes need it copied.
             if got and not got.siblings[0].is_document and ttl is None:
                 _keep_expiry(request, got)
-        request.has_read = True
+        request.follows_read = True
         return send(cluster, request, timer)
 
     timer = cluster.timer(options.pop("timeout", None))
     read = read_before(write_request("POST", bucket, key, **options), r)
-    return _read_and_write(cluster, read, write, timer)
+    return _read_modify_write(cluster, read, write, timer)
 
 
-def _read_and_write(
+def _read_modify_write(
     cluster: Cluster, read: Request, write: Callable[[Got], Steps[Written]], timer: Timer
 ) -> Steps[Written]:
     pauses = backoff()
     while True:
-        left = timer.left()
+        remaining = timer.remaining()
         got = yield from _read(cluster, read, timer)
         writing = write(got)  # This runs the caller's function, whose errors are not retried.
         try:
             return (yield from writing)
         except Conflict as error:
-            # Begin again only if there is time for a whole read and write.
+            # Retry only if there is time for a whole read and write.
             pause = next(pauses)
-            needed = max(2 * (left - timer.left()), timer.timeout / 10)
-            if error.code != "conflict" or timer.left() < pause + needed:
+            needed = max(2 * (remaining - timer.remaining()), timer.timeout / 10)
+            if error.code != "conflict" or timer.remaining() < pause + needed:
                 raise
         yield from timer.wait(Pause(pause))
 
@@ -306,7 +306,7 @@ def increment(
     again: str | None = None,
     **options: Unpack[WriteOptions],
 ) -> Steps[int]:
-    """Adds to a counter, or to a number in a strong bucket. Returns the sum; a counter's is one replica's."""
+    """Adds to a counter or a strong key, and returns the sum. A counter's sum is one replica's view."""
     timer = cluster.timer(options.pop("timeout", None))
     request = write_request("POST", bucket, key, op="increment", by=by, ttl=ttl, again=again, **options)
     return call(cluster, request, lambda json, _: int(json["value"]), timer)
@@ -346,7 +346,7 @@ def add(
     **options: Unpack[WriteOptions],
 ) -> Steps[Written]:
     """Adds a member to a set, in a sorted bucket. `items` lists the members, each as its `sort`."""
-    _name_member(options, member)
+    _set_sort_key(options, member)
     timer = cluster.timer(options.pop("timeout", None))
     request = write_request("POST", bucket, key, op="add", again=again, **options)
     return send(cluster, request, timer)
@@ -362,7 +362,7 @@ def remove(
     **options: Unpack[WriteOptions],
 ) -> Steps[Written]:
     """Removes a member from a set. A concurrent `add` wins."""
-    _name_member(options, member)
+    _set_sort_key(options, member)
     return delete(cluster, bucket, key, r=r, **options)
 
 
@@ -375,10 +375,10 @@ def renew(
     again: str | None = None,
     **options: Unpack[WriteOptions],
 ) -> Steps[Written]:
-    """Lets the key's value expire `ttl` seconds from now. Raises `NotFound` if there is none.
+    """Sets the key's value to expire `ttl` seconds from now. Raises `NotFound` if there is no value.
 
-    Modes lww and counter have no renewals. A renewal never undoes a put or a delete. With siblings,
-    it reads other replicas even with `w=1`. Its answer then has no context: you have not read the value.
+    Modes lww and counter do not support it. A renewal never undoes a put or a delete. With siblings, it reads
+    other replicas even with `w=1`, and returns no context, because you have not read the value.
     """
     timer = cluster.timer(options.pop("timeout", None))
     request = write_request("POST", bucket, key, op="renew", ttl=ttl, again=again, **options)
@@ -386,7 +386,7 @@ def renew(
 
 
 def read_request(bucket: str, query: Json) -> Request:
-    # The key is a parameter, because proxies rewrite dots and slashes in a path.
+    # The key goes in the query string, because proxies normalise dots and slashes in a path.
     return Request("GET", f"/kv/{bucket}", query)
 
 
@@ -413,14 +413,14 @@ def write_request(
     if if_version is not ...:
         query["if_version"] = if_version
     elif if_match is not ... and if_match.context:
-        headers["If-Match"] = _tag(if_match.context)
+        headers["If-Match"] = _etag(if_match.context)
     elif if_match is not ... or if_absent:
         headers["If-None-Match"] = "*"
     elif context is not ...:
         headers["X-Quorate-Context"] = context or ""
     body = to_body(value)
     return Request(
-        method, f"/kv/{bucket}", query, headers, body, has_op_id=True, op_id=again, is_unknown=bool(again)
+        method, f"/kv/{bucket}", query, headers, body, has_op_id=True, op_id=again, maybe_applied=bool(again)
     )
 
 
@@ -430,7 +430,7 @@ def patch_request(bucket: str, key: Data, value: Patch, **options: Any) -> Reque
 
 
 def send(cluster: Cluster, request: Request, timer: Timer) -> Steps[Written]:
-    return call(cluster, request, lambda json, _: written_of(json), timer)
+    return call(cluster, request, lambda json, _: parse_written(json), timer)
 
 
 def must_read(delete: Request) -> bool:
@@ -444,7 +444,7 @@ def read_before(write: Request, r: int | None) -> Request:
 
 
 def limit_delete(delete: Request, got: Got) -> None:
-    """Limits a delete to what was read. If the node read for each attempt, a retry could delete more."""
+    """Limits a delete to the versions in `got`. If each attempt read again, a retry could delete more."""
     if got.version is not None:
         # For a strong key, a context would be a condition.
         delete.query["blind"] = True
@@ -452,20 +452,20 @@ def limit_delete(delete: Request, got: Got) -> None:
     if delete.op_id:
         raise InvalidArgument("a delete with `again` needs the context of its first attempt")
     delete.headers["X-Quorate-Context"] = got.context or ""
-    delete.has_read = True
+    delete.follows_read = True
 
 
 def _read(cluster: Cluster, request: Request, timer: Timer) -> Steps[Got]:
-    return call(cluster, request, lambda json, _: got_of(json), timer)
+    return call(cluster, request, lambda json, _: parse_got(json), timer)
 
 
 def _keep_expiry(put: Request, got: Got) -> None:
     put.headers["X-Quorate-Keep-Ttl"] = "true"
-    ends = [sibling.expires_at for sibling in got.siblings if sibling.expires_at]
-    if len(ends) < len(got.siblings):
+    expiries = [sibling.expires_at for sibling in got.siblings if sibling.expires_at]
+    if len(expiries) < len(got.siblings):
         put.query["ttl"] = duration(0)
     else:
-        put.expires_ms = round(max(ends).timestamp() * 1000)
+        put.expires_ms = round(max(expiries).timestamp() * 1000)
 
 
 def _keep_content_type(put: Request, got: Got) -> None:
@@ -474,13 +474,13 @@ def _keep_content_type(put: Request, got: Got) -> None:
         put.headers["Content-Type"] = newest.content_type
 
 
-def _name_member(options: WriteOptions, member: Data) -> None:
+def _set_sort_key(options: WriteOptions, member: Data) -> None:
     if "sort" in options:
         raise invalid("the member is used as the sort key, so omit `sort`")
     options["sort"] = member
 
 
-def _tag(context: str) -> str:
+def _etag(context: str) -> str:
     if not is_header(context):
         raise invalid(f"{context!r} is not a valid context")
     return f'"{context}"'

@@ -1,8 +1,8 @@
-"""Backpressure: the queues in which calls wait for their turn, and the idle connections.
+"""Backpressure: the admission queues for calls, and the pool of idle connections.
 
-Nothing here has a mutex: a fork could inherit one that is locked, and a signal handler could wait for its own
-thread. Each change is one atomic operation of a built-in collection. Cleaning up is idempotent, so that it
-can be repeated if `KeyboardInterrupt` strikes in the middle of it.
+Nothing here uses a mutex: a forked child could inherit it locked, and a signal handler could deadlock on it.
+Each change is one atomic operation on a built-in container. Cleanup is idempotent, so that it can be repeated
+after a `KeyboardInterrupt`.
 """
 
 import os
@@ -15,28 +15,28 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Generic, Literal, TypeVar
 
-from ._errors import QuorateError, Unavailable, UnknownOutcome, Untrusted, coded, not_applied
+from ._errors import QuorateError, Unavailable, UnknownOutcome, Untrusted, not_applied, with_code
 from ._http import Address, Connection, Deadline, Reply
 from ._steps import Pause, Signal, Steps, Timer
 
 T = TypeVar("T")
 
-# Each kind of request has a queue of its own, so that none starves another.
-Lane = Literal["plain", "wait", "lock", "discovery"]
+# Each traffic class has its own queue, so that none starves another.
+TrafficClass = Literal["plain", "wait", "lock", "discovery"]
 
-# A connection is not used after so many idle seconds: a proxy or firewall may be about to drop it.
+# Connections idle for this many seconds are not reused: a proxy or firewall may be about to drop them.
 _IDLE_MAX = 30
 
 
-class Local(Generic[T]):
+class ProcessLocal(Generic[T]):
     """Keeps a value for each process, or for each event loop in it."""
 
     def __init__(self, create: Callable[[], T]) -> None:
         self._create = create
         self._values: dict[tuple[int, AbstractEventLoop | None], T] = {}
 
-    def own(self, loop: AbstractEventLoop | None = None) -> T:
-        # Not `os.register_at_fork`: a server that forks in C, such as uWSGI, need not call its hooks.
+    def current(self, loop: AbstractEventLoop | None = None) -> T:
+        # Check the pid, because servers that fork in C, such as uWSGI, may skip `os.register_at_fork`.
         owner = (os.getpid(), loop)
         if owner not in self._values:
             self._drop_unusable()
@@ -49,145 +49,145 @@ class Local(Generic[T]):
                 self._values.pop((pid, loop), None)
 
 
-class _Ticket(Signal):
+class _Waiter(Signal):
     has_left = False
 
 
-class Queue:
-    """Lets a number of requests run at once. The others wait in the order of their arrival.
+class AdmissionQueue:
+    """Limits the number of concurrent requests. The others wait in FIFO order.
 
-    A later request of a call, such as the write of an update, goes before calls that have not begun.
+    A follow-up request, such as the write of an update, has priority over calls that have not started.
     """
 
     def __init__(self, running_max: int) -> None:
         self._running_max = running_max
-        self._running: set[_Ticket] = set()
-        self._begun: deque[_Ticket] = deque()
-        self._new: deque[_Ticket] = deque()
-        self._answered = 0
-        self._slowest = 0.0
+        self._running: set[_Waiter] = set()
+        self._follow_ups: deque[_Waiter] = deque()
+        self._new_calls: deque[_Waiter] = deque()
+        self._completed = 0
+        self._peak_latency = 0.0
 
     def run(self, timer: Timer, request: Steps[T]) -> Steps[T]:
-        """Raises `Unavailable`, and does not begin the request, if its turn comes too late."""
-        ticket = _Ticket()
+        """Runs the request once admitted. Raises `Unavailable` without sending it if that is too late."""
+        waiter = _Waiter()
         try:
             try:
-                (self._begun if timer.was_admitted else self._new).append(ticket)
+                (self._follow_ups if timer.was_admitted else self._new_calls).append(waiter)
                 self._admit()
-                if not ticket.is_set:
-                    yield from self._await_turn(ticket, timer)
+                if not waiter.is_set:
+                    yield from self._await_turn(waiter, timer)
                 timer.was_admitted = True
-                left = timer.left()
+                remaining = timer.remaining()
                 result = yield from request
-                self._answered += 1
-                self._slowest = max(left - timer.left(), self._slowest * 0.99)
+                self._completed += 1
+                self._peak_latency = max(remaining - timer.remaining(), self._peak_latency * 0.99)
                 return result
             except QuorateError as error:
-                # A queue does not count as moving while the cluster only fails.
-                self._answered += not isinstance(error, Unavailable | UnknownOutcome)
+                # Availability errors do not count as progress, so queued calls time out during an outage.
+                self._completed += not isinstance(error, Unavailable | UnknownOutcome)
                 raise
             finally:
-                self._leave(ticket)
+                self._leave(waiter)
         except BaseException:
-            self._leave(ticket)
+            self._leave(waiter)
             raise
 
-    def _await_turn(self, ticket: _Ticket, timer: Timer) -> Steps[None]:
-        at_arrival = timer.left()
-        while not ticket.is_set and (left := timer.left()) > 0:
-            answered = self._answered
-            yield from timer.wait(Pause(min(left, timer.timeout / 4), ticket))
-            if self._answered != answered and not timer.is_strict:
+    def _await_turn(self, waiter: _Waiter, timer: Timer) -> Steps[None]:
+        at_arrival = timer.remaining()
+        while not waiter.is_set and (remaining := timer.remaining()) > 0:
+            completed = self._completed
+            yield from timer.wait(Pause(min(remaining, timer.timeout / 4), waiter))
+            if self._completed != completed and not timer.is_strict:
                 timer.reset(at_arrival)
-        # A write without the time for its answer would end as unknown.
-        needed = min(max(timer.timeout / 5, 3 * self._slowest), at_arrival / 2)
-        if not ticket.is_set or timer.left() < needed:
+        # Fail if too little time remains: a write that times out in flight has an unknown outcome.
+        needed = min(max(timer.timeout / 5, 3 * self._peak_latency), at_arrival / 2)
+        if not waiter.is_set or timer.remaining() < needed:
             error = not_applied(
                 Unavailable,
                 "the call timed out in the client's queue",
                 "Check that the nodes are up, make fewer calls at once, or raise `timeout` or "
                 "`max_connections`",
             )
-            raise coded(error, "overloaded")
+            raise with_code(error, "overloaded")
 
-    def _leave(self, ticket: _Ticket) -> None:
-        ticket.has_left = True
-        self._running.discard(ticket)
+    def _leave(self, waiter: _Waiter) -> None:
+        waiter.has_left = True
+        self._running.discard(waiter)
         self._admit()
 
     def _admit(self) -> None:
-        # A ticket stays first in line until it is admitted. So racing threads admit the same one.
-        while line := self._begun or self._new:
+        # A waiter stays at the head until it is admitted, so racing threads admit the same one.
+        while queue := self._follow_ups or self._new_calls:
             try:
-                ticket = line[0]
-                if not ticket.has_left:
-                    if len(self._running) >= self._running_max and ticket not in self._running:
+                waiter = queue[0]
+                if not waiter.has_left:
+                    if len(self._running) >= self._running_max and waiter not in self._running:
                         return
-                    self._running.add(ticket)
-                    ticket.set()
-                if ticket.has_left:
-                    self._running.discard(ticket)
-                line.remove(ticket)
+                    self._running.add(waiter)
+                    waiter.set()
+                if waiter.has_left:
+                    self._running.discard(waiter)
+                queue.remove(waiter)
             except (IndexError, ValueError):
                 continue  # Another thread has removed it.
 
 
-def queues(max_connections: int) -> dict[Lane, Queue]:
+def queues(max_connections: int) -> dict[TrafficClass, AdmissionQueue]:
     return {
-        "plain": Queue(max_connections),
-        "wait": Queue(_open_files_max() // 2),
-        "lock": Queue(max_connections),
-        "discovery": Queue(1),
+        "plain": AdmissionQueue(max_connections),
+        "wait": AdmissionQueue(_open_files_max() // 2),
+        "lock": AdmissionQueue(max_connections),
+        "discovery": AdmissionQueue(1),
     }
 
 
 def _open_files_max() -> int:
     if sys.platform == "win32":
-        return 512  # What `select` can watch there.
+        return 512  # The limit of `select` on Windows.
     limit = os.sysconf("SC_OPEN_MAX")
     return limit if limit > 0 else sys.maxsize
 
 
-class Pool:
-    """The connections of one process. One returns here only after the whole answer to its request."""
+class ConnectionPool:
+    """The connections of one process. A connection is reused only after a complete response."""
 
     def __init__(self, tls: ssl.SSLContext | None, idle_max: int) -> None:
         self._idle: dict[Address, deque[Connection]] = {}
         self._tls = tls
         self._idle_max = idle_max
         self._sweep_at = 0.0
-        self._closes = 0
+        self._close_count = 0
 
     def exchange(self, address: Address, request: bytes, deadline: Deadline, wait: float) -> Steps[Reply]:
-        """The answer may take `wait` seconds beyond the deadline.
+        """Sends one request. The response may take `wait` seconds beyond the deadline.
 
         Raises `UnknownOutcome` if the request may have arrived, and another `QuorateError` if it has not.
         """
-        closes = self._closes
+        close_count = self._close_count
         connection = None
         try:
-            connection = self._take(address) or Connection()
+            connection = self._take_idle(address) or Connection()
             if not connection.is_reusable:
                 yield from self._open(connection, address, deadline)
             if wait:
-                deadline = Deadline(deadline.timer, deadline.left() + wait)
+                deadline = Deadline(deadline.timer, deadline.remaining() + wait)
             reply = yield from connection.exchange(request, deadline)
             idle = self._idle[address]
-            if connection.is_reusable and len(idle) < self._idle_max and closes == self._closes:
+            if connection.is_reusable and len(idle) < self._idle_max and close_count == self._close_count:
                 connection.idle_since = time.monotonic()
                 # Once another thread can take the connection, an interrupt here must not close it.
-                kept, connection = connection, None
-                idle.append(kept)
+                reusable, connection = connection, None
+                idle.append(reusable)
             return reply
         except OSError as error:
-            raise coded(UnknownOutcome(str(error)), "no_answer") from error
+            raise with_code(UnknownOutcome(str(error)), "no_answer") from error
         finally:
             if connection:
                 connection.close()
 
     def close(self) -> None:
         """Closes the idle connections now, and the others when their requests end."""
-        self._closes += 1
+        self._close_count += 1
         self._close_idle(time.monotonic())
 
     __del__ = close
@@ -203,15 +203,15 @@ class Pool:
                 "Give the cluster's CA as `ca`, and use a host name or address that is in the certificate",
             ) from error
         except OSError as error:
-            raise coded(Unavailable(str(error) or "timed out"), "unreachable") from error
+            raise with_code(Unavailable(str(error) or "timed out"), "unreachable") from error
 
-    def _take(self, address: Address) -> Connection | None:
+    def _take_idle(self, address: Address) -> Connection | None:
         now = time.monotonic()
         if now > self._sweep_at:
             self._sweep_at = now + 1
             self._close_idle(now - _IDLE_MAX)
         try:
-            while not (connection := self._idle[address].pop()).is_quiet():
+            while not (connection := self._idle[address].pop()).is_alive():
                 connection.close()
         except LookupError:
             return None

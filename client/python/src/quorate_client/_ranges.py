@@ -1,4 +1,4 @@
-"""Operations that go through many keys or items. Each is an iterator of both clients, which asks by pages."""
+"""Paginated operations over many keys or items. Both clients expose each one as an iterator."""
 
 import time
 from collections.abc import Callable
@@ -9,8 +9,8 @@ from ._call import Request, call
 from ._cluster import Cluster
 from ._errors import Conflict, Unavailable
 from ._http import Reply
-from ._keys import WAIT_MAX
-from ._results import FeedPage, Got, Json, got_of, name_of
+from ._keys import LONG_POLL_SECONDS
+from ._results import FeedPage, Got, Json, parse_got, parse_name
 from ._steps import Emit, Pause, Stream, backoff
 
 T = TypeVar("T")
@@ -34,7 +34,7 @@ def items(
     query = {"key": key, "prefix": prefix, "from": start, "to": stop, "reverse": reverse, "r": r}
     name = to_bytes(key).decode(errors="surrogateescape")
     request = Request("GET", f"/items/{bucket}", query)
-    return _pages(cluster, request, limit, lambda item: got_of(item, name))
+    return _pages(cluster, request, limit, lambda item: parse_got(item, name))
 
 
 def find(
@@ -53,33 +53,33 @@ def find(
 ) -> Stream[Got]:
     """Yields the keys whose indexed field is `term`, or is in the range. `stop` is excluded.
 
-    Numbers are compared exactly; give one that a float would round as `int` or `str`. With `skipped`, yields
-    instead the keys that such a query may miss: a value is no JSON or has over 256 KiB, or its field has
-    another type or over 64 elements. For the whole index, give `start=""`.
+    Numbers are compared exactly; pass an `int` or `str` if a float would round. With `skipped`, yields
+    instead the keys that could not be fully indexed: the value is not JSON or exceeds 256 KiB, or the field
+    has the wrong type or over 64 elements. For the whole index, pass `start=""`.
     """
     if sum([term is not ..., (prefix, start, stop) != (..., ..., ...), skipped]) != 1:
         raise invalid('give either a term, or a range, or `skipped`; start="" finds the whole index')
     query = {"eq": term, "prefix": prefix, "from": start, "to": stop, "reverse": reverse, "r": r}
     query["skipped"] = skipped
-    return _pages(cluster, Request("GET", f"/index/{bucket}/{index}", query), limit, got_of)
+    return _pages(cluster, Request("GET", f"/index/{bucket}/{index}", query), limit, parse_got)
 
 
 def keys(cluster: Cluster, bucket: str, *, prefix: Data | Omitted = ...) -> Stream[tuple[str, str]]:
-    """Yields each key of a bucket with its sort key, which is empty unless the bucket is sorted. No order."""
+    """Yields (key, sort key) pairs in no particular order. Sort keys are empty in unsorted buckets."""
     request = Request("GET", f"/kv/{bucket}", {"prefix": prefix})
-    return _pages(cluster, request, None, lambda item: (name_of(item, "key"), name_of(item, "sort")))
+    return _pages(cluster, request, None, lambda item: (parse_name(item, "key"), parse_name(item, "sort")))
 
 
 def _pages(cluster: Cluster, request: Request, limit: int | None, parse: Callable[[Json], T]) -> Stream[T]:
-    def page_of(json: Json, _: Reply) -> tuple[list[T], str | None]:
+    def parse_page(json: Json, _: Reply) -> tuple[list[T], str | None]:
         return [parse(item) for item in json["items"]], json["cursor"]
 
     if request.query.get("to") in ("", b""):
-        return  # Nothing is below the empty bound, but a node would take it for none.
+        return  # An empty upper bound matches nothing, but a node would treat it as unbounded.
     cursor = None
     while limit is None or limit > 0:
         request.query = {**request.query, "cursor": cursor, "limit": min(limit or PAGE_MAX, PAGE_MAX)}
-        elements, cursor = yield from call(cluster, request, page_of)
+        elements, cursor = yield from call(cluster, request, parse_page)
         for element in elements:
             yield Emit(element)
         # A page may be short or empty. Only a missing cursor means the end.
@@ -100,15 +100,15 @@ def feed(
     until_current: bool = False,
     retry_for: float = 60,
 ) -> Stream[FeedPage]:
-    """Yields pages of a bucket's changes, for ever or `until_current`. `FeedPage` says what to do with each.
+    """Yields pages of a bucket's changes, indefinitely or `until_current`. See `FeedPage` for their use.
 
-    Without a cursor, a snapshot comes first, unless `from_now`. If the cursor can no longer be followed, a
-    snapshot begins by itself. `part=(1, 4)` follows a quarter of the keys; `limit` is the size of a page.
-    Raises `Unavailable` after `retry_for` seconds in which too few nodes were within reach.
+    Without a cursor, a snapshot comes first, unless `from_now`. If the cursor is no longer valid, a new
+    snapshot starts automatically. `part=(1, 4)` follows a quarter of the keys; `limit` is the page size.
+    Raises `Unavailable` if too few nodes are reachable for `retry_for` seconds.
     """
 
-    def page_of(json: Json, _: Reply) -> FeedPage:
-        changes = [got_of(change) for change in json["changes"]]
+    def parse_page(json: Json, _: Reply) -> FeedPage:
+        changes = [parse_got(change) for change in json["changes"]]
         begins = not cursor and not from_now
         if json.get("stalled") and request.node:
             # This node cannot read some key, so the next page comes from another one.
@@ -117,7 +117,7 @@ def feed(
             begins, changes, json["snapshot_ends"], json["cursor"], json["current"], json["silent"]
         )
 
-    request = Request("GET", f"/feed/{bucket}", lane="wait")
+    request = Request("GET", f"/feed/{bucket}", traffic="wait")
     pauses = backoff()
     progress_at = time.monotonic()
     while True:
@@ -127,9 +127,9 @@ def feed(
             "part": part and f"{part[0]}/{part[1]}",
             "limit": limit,
         }
-        request.waits_until = time.monotonic() + (WAIT_MAX if cursor and not until_current else 0)
+        request.waits_until = time.monotonic() + (LONG_POLL_SECONDS if cursor and not until_current else 0)
         try:
-            page = yield from call(cluster, request, page_of)
+            page = yield from call(cluster, request, parse_page)
         except Conflict as error:
             if error.code != "resync":
                 raise

@@ -1,4 +1,4 @@
-"""What operations return, and how it is read from a node's JSON."""
+"""The result types of operations, and their parsing from a node's JSON."""
 
 from base64 import b64decode
 from contextlib import suppress
@@ -26,9 +26,9 @@ class Sibling:
 
 @dataclass(frozen=True, slots=True)
 class Got:
-    """The state of a key, or of an item. If that is missing or deleted, it has no values, and is false.
+    """The state of a key or item. If it is missing or deleted, the result has no values and is falsy.
 
-    In `key` and `sort`, bytes that are not UTF-8 are escaped as by `os.fsdecode`. Calls take them back so.
+    In `key` and `sort`, non-UTF-8 bytes are escaped as by `os.fsdecode`. All calls accept this form.
     """
 
     key: str
@@ -39,7 +39,7 @@ class Got:
     version: int | None
     """In strong buckets: a number that rises with each change."""
     conflicts: dict[str, list[Any]] = field(default_factory=dict)
-    """Of a document: concurrent values that it does not show, by their field, as in {"/city": ["Bergen"]}."""
+    """For a document: each field's concurrent values besides the one shown, as in {"/city": ["Bergen"]}."""
     omitted_conflicts: int = 0
     """How many more fields have conflicts. To see them, resolve those in `conflicts` and read again."""
 
@@ -74,14 +74,14 @@ class Written:
     """A write that has reached its quorum."""
 
     context: str | None
-    """For the next write of the key. None for a document, or beside values of other writers: read first."""
+    """The context for the key's next write. None for a document or with concurrent siblings: read first."""
     version: int | None
     """In strong buckets: the key's version after the write."""
     durable_on: list[str]
-    """The nodes that had the write on disk before the answer."""
+    """The nodes that had the write on disk before the response."""
     op_id: str
     values_omitted: bool = False
-    """True if the response had no room for the key's other values. `context` is then None."""
+    """True if the key's other values did not fit into the response. `context` is then None."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,43 +91,43 @@ class FeedPage:
     snapshot_begins: bool
     """If true, discard your saved cursor, and then mark all your rows as old."""
     changes: list[Got]
-    """Apply them. One without values is a delete. A state may come twice."""
+    """The changes to apply; no values means deleted. A change may be delivered twice."""
     snapshot_ends: bool
-    """If true, delete the rows that are still old."""
+    """If true, delete the rows that are still marked as old."""
     cursor: str
-    """Save it. The feed goes on from there, through any node."""
+    """The position to resume from, on any node. Save it after applying the page."""
     current: bool
-    """True if no write is missing that a majority had acknowledged before the request."""
+    """True if the feed has delivered every write that a majority acknowledged before the request."""
     silent: list[str]
-    """The nodes that did not answer."""
+    """The nodes that did not respond."""
 
 
-def name_of(json: Json, field: str) -> str:
+def parse_name(json: Json, field: str) -> str:
     encoded = json.get(f"{field}_base64")
     return json.get(field, "") if encoded is None else b64decode(encoded).decode(errors="surrogateescape")
 
 
-def sibling_of(json: Json) -> Sibling:
+def parse_sibling(json: Json) -> Sibling:
     value = json["value"].encode() if "value" in json else b64decode(json["value_base64"])
     expires_at = datetime.fromisoformat(json["expires_at"]) if "expires_at" in json else None
     written_at = datetime.fromisoformat(json["written_at"])
-    is_document = json.get("op_id") == "0" * 32  # No single write has made it.
+    is_document = json.get("op_id") == "0" * 32  # A merged document has an all-zero operation id.
     return Sibling(value, json.get("content_type"), written_at, expires_at, is_document)
 
 
-def got_of(json: Json, key: str = "") -> Got:
-    """Items of a collection come without their key, so the caller gives it."""
-    siblings = [sibling_of(sibling) for sibling in json["siblings"] if not sibling.get("tombstone")]
-    key = name_of(json, "key") or key
+def parse_got(json: Json, key: str = "") -> Got:
+    """Parses a read result. The JSON of a collection's items omits the key, so the caller passes it."""
+    siblings = [parse_sibling(sibling) for sibling in json["siblings"] if not sibling.get("tombstone")]
+    key = parse_name(json, "key") or key
     conflicts = json.get("conflicts", {})
     omitted = sum(sibling.get("omitted_conflicts", 0) for sibling in json["siblings"])
     context = json.get("context") or None
-    return Got(key, name_of(json, "sort"), siblings, context, json.get("version"), conflicts, omitted)
+    return Got(key, parse_name(json, "sort"), siblings, context, json.get("version"), conflicts, omitted)
 
 
-def written_of(json: Json) -> Written:
+def parse_written(json: Json) -> Written:
     op_id, version = json["op_id"], json.get("version")
-    # The answer's context covers all values of the key. A write with it would replace values never read.
+    # The node's context covers all siblings, so a write with it would replace values that were never read.
     has_others = version is None and any(
         sibling["op_id"] != op_id and not sibling.get("tombstone") for sibling in json["siblings"]
     )

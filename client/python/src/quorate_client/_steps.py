@@ -1,7 +1,7 @@
-"""What an operation waits for, and the timer that bounds its waits.
+"""The I/O steps that operations yield, and the timer that limits them.
 
-An operation is a generator that never blocks: it yields a step, and a driver waits for that. So threads,
-greenlets and event loops run the same code. A wait may end early, so the operation always looks again.
+An operation is a generator that never blocks: it yields a step, and a driver performs the wait. Threads,
+greenlets and event loops thus run the same code. Wakeups may be spurious, so operations always recheck.
 """
 
 import os
@@ -63,28 +63,28 @@ Stream = Generator[Step | Emit[T], Any, None]
 
 
 class Timer:
-    """The time of one call, in seconds.
+    """The timeout of one call, in seconds.
 
-    No wait counts for longer than it was meant to last, and callers wait for a quarter of their time at once.
-    So a blocked event loop does not use up the time of a call whose node is healthy.
+    If a wait overruns, the excess is not counted, and callers wait at most a quarter of the timeout at a
+    time. A blocked event loop therefore does not make a call to a healthy node time out.
     """
 
     def __init__(self, timeout: float, *, is_strict: bool) -> None:
         self.timeout = timeout
         self.is_strict = is_strict
-        """True if the time in a queue counts even while that moves."""
+        """True if queueing time counts even while the queue is advancing."""
         self.was_admitted = False
         self._deadline = time.monotonic() + timeout
 
-    def left(self) -> float:
+    def remaining(self) -> float:
         return self._deadline - time.monotonic()
 
-    def reset(self, left: float) -> None:
-        self._deadline = time.monotonic() + left
+    def reset(self, remaining: float) -> None:
+        self._deadline = time.monotonic() + remaining
 
     def half(self) -> "Timer":
         """Returns a timer for the next request of this call, with half of the time that is left."""
-        half = Timer(self.left() / 2, is_strict=self.is_strict)
+        half = Timer(self.remaining() / 2, is_strict=self.is_strict)
         half.was_admitted = self.was_admitted
         return half
 
@@ -93,7 +93,7 @@ class Timer:
         due = time.monotonic() + step.seconds
         result = yield step
         if os.getpid() != pid:
-            # Greenlets survive a fork. This copy must not read the answer to its parent's request.
+            # Greenlets survive a fork. The child must not read the response to its parent's request.
             raise RuntimeError("this call began before a fork, and continues only in the parent process")
         late = time.monotonic() - due
         if late > 0:
@@ -102,9 +102,9 @@ class Timer:
 
 
 def backoff() -> Iterator[float]:
-    """Yields pauses with full jitter: each is random, below a limit that doubles."""
+    """Yields delays in seconds: exponential backoff with full jitter."""
     limit = 0.02
     while True:
-        # Workers may all have seeded the module's own generator alike.
+        # Use system randomness, because worker processes may share the seed of the global generator.
         yield random.SystemRandom().uniform(0, limit)
         limit = min(limit * 2, 1)

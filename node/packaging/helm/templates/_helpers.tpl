@@ -9,7 +9,7 @@ app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
 app.kubernetes.io/managed-by: {{ .Release.Service }}
 {{- end }}
 
-{{/* All nodes, the founders first, as JSON. Node k is in zone k modulo the number of zones. */}}
+{{/* All nodes, initial members first, as JSON. Node k is in zone k modulo the number of zones. */}}
 {{- define "quorate.nodes" -}}
 {{- if lt (int .Values.replicas) (int .Values.founders) }}
 {{- fail "replicas is less than founders: for a new cluster, set both to the same number" }}

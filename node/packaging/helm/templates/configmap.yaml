@@ -1,5 +1,5 @@
 {{- $nodes := include "quorate.nodes" . | fromJsonArray }}
-{{- $founders := slice $nodes 0 (int .Values.founders) }}
+{{- $initialMembers := slice $nodes 0 (int .Values.founders) }}
 {{- $service := .Release.Name }}
 {{- $svc := printf "%s.%s.svc" $service .Release.Namespace }}
 {{- $hosts := list $service (printf "%s.%s" $service .Release.Namespace) $svc }}
@@ -36,8 +36,8 @@ data:
     {{- end }}
     http_allowed_hosts = {{ concat $hosts (list .host (printf "%s.%s-nodes" .name $service)) | toJson }}
     data_dir = "/var/lib/quorate/data"
-    {{- if ge $k (len $founders) }}
-    join = [{{ range $founders }}"{{ .host }}:7400", {{ end }}]
+    {{- if ge $k (len $initialMembers) }}
+    join = [{{ range $initialMembers }}"{{ .host }}:7400", {{ end }}]
     {{- else if and $via (ne $via .host) }}
     join = ["{{ $via }}:7400"]
     {{- end }}
@@ -47,12 +47,12 @@ data:
     cert = "../tls/node.pem"
     key = "../tls/node.key"
     cluster_key = "../tls/cluster.key"
-    {{- if lt $k (len $founders) }}
+    {{- if lt $k (len $initialMembers) }}
 
     [cluster]
     name = "{{ $.Release.Name }}"
     partitions = {{ int $.Values.partitions }}
-    {{- range $founders }}
+    {{- range $initialMembers }}
 
     [[members]]
     name = "{{ .name }}"

@@ -13,7 +13,7 @@ spec:
     - { name: quic, port: 7400, targetPort: quic, protocol: UDP }
     - { name: http, port: 8400, targetPort: http }
 ---
-# Leads HTTP and Redis clients to any node that is ready.
+# Routes HTTP and Redis clients to any ready node.
 apiVersion: v1
 kind: Service
 metadata:

@@ -14,11 +14,11 @@ metadata:
 spec:
   serviceName: {{ .Release.Name }}-nodes
   replicas: {{ len $nodes }}
-  # The founders start together.
+  # The initial members must start together.
   podManagementPolicy: Parallel
   minReadySeconds: 10
   updateStrategy:
-    # Several StatefulSets would all roll at once, and stop one replica in every zone.
+    # With RollingUpdate, the zones' StatefulSets would each stop a replica at the same time.
     type: {{ if gt (len .Values.zones) 1 }}OnDelete{{ else }}RollingUpdate{{ end }}
   selector:
     matchLabels:
@@ -38,9 +38,9 @@ spec:
         {{- end }}
     spec:
       automountServiceAccountToken: false
-      # The variables of Services could be mistaken for options: QUORATE_*.
+      # Service environment variables could be mistaken for QUORATE_* options.
       enableServiceLinks: false
-      # A node serves for drain_grace (10 s) more, and then finishes its requests.
+      # A stopping node keeps serving for drain_grace (10 s), and then finishes its requests.
       terminationGracePeriodSeconds: 45
       imagePullSecrets: {{ toJson .Values.image.pullSecrets }}
       tolerations: {{ toJson .Values.tolerations }}
@@ -94,7 +94,7 @@ spec:
             {{- if .Values.redis }}
             - { name: redis, containerPort: 6379 }
             {{- end }}
-          # A node opens its store before it answers. That may take minutes after a crash.
+          # A node responds only after opening its store, which may take minutes after a crash.
           startupProbe:
             httpGet: { path: /health/live, port: http }
             periodSeconds: 2
@@ -117,7 +117,7 @@ spec:
             capabilities: { drop: [ALL] }
           volumeMounts:
             - { name: config, mountPath: /etc/quorate/config, readOnly: true }
-            # Single files, so that a node sees no key of another node.
+            # Mount individual files, so that a node cannot read other nodes' private keys.
             - { name: tls, mountPath: /etc/quorate/tls/ca.pem, subPath: ca.pem, readOnly: true }
             - { name: tls, mountPath: /etc/quorate/tls/cluster.key, subPath: cluster.key, readOnly: true }
             {{- range list "pem" "key" }}

@@ -1,8 +1,8 @@
--- Builds all that a script can see. Returns its global variables, and the function that starts it.
+-- Builds the sandboxed environment. Returns a script's global variables, and the function that runs it.
 --
--- Only what is named here gets in, so a new function of Luau does not. A function of C whose work is neither
--- constant nor visible as allocated memory is wrapped, and reports its steps. If `spend` exceeds the limit,
--- the next call fails, so the work does not begin.
+-- This is an allowlist, so new Luau functions are not exposed. A C function whose cost is neither
+-- constant nor visible as allocated memory is wrapped to charge CPU steps. If `spend` exceeds the limit,
+-- the next call fails, so the wrapped function never starts.
 
 local native = ...
 local spend, weigh = native.spend, native.weigh
@@ -10,13 +10,13 @@ local error, pcall, rawget, rawlen, select, type = error, pcall, rawget, rawlen,
 local tonumber, tostring, unpack = tonumber, tostring, unpack
 local find, format, sub = string.find, string.format, string.sub
 
--- The most values that a function returns, as in Lua 5.1.
+-- The maximum number of values that a function returns, as in Lua 5.1.
 local RESULTS_MAX = 8000
--- The most bytes of a subject times those of a pattern with a set, such as `[a-z]*`. One attempt to match can
--- make so many comparisons, and cannot be interrupted.
+-- The limit on subject length times pattern length, for patterns with a set such as `[a-z]*`. A single match
+-- attempt can make that many comparisons, and cannot be interrupted.
 local COMPARISONS_MAX = 2 ^ 28
 
--- Adds these members of a library to a table, and makes it read-only.
+-- Copies the space-separated `names` from the library `from` into `members`, and freezes that table.
 local function library(from, names, members)
   for name in string.gmatch(names, "%S+") do
     members[name] = assert(from[name])
@@ -24,7 +24,7 @@ local function library(from, names, members)
   return table.freeze(members)
 end
 
--- Makes a function of Rust raise its error.
+-- Wraps a Rust function that returns `nil, error`, so that it raises the error instead.
 local function raising(f)
   return function(...)
     local value, problem = f(...)
@@ -33,7 +33,7 @@ local function raising(f)
   end
 end
 
--- Wrappers only measure. They leave it to the wrapped function to refuse an argument of the wrong type.
+-- Returns 0 for other types: wrappers only meter, and the wrapped function rejects invalid arguments.
 local function size(value)
   local kind = type(value)
   return (kind == "string" or kind == "table") and rawlen(value) or 0
@@ -50,7 +50,7 @@ local function number(value, default)
   return tonumber(value) or default
 end
 
--- For a function that takes any number of numbers. Each may be a long string, which it has to parse.
+-- Meters a variadic numeric function. Each argument may be a long string that must be parsed as a number.
 local function parsing(f)
   return function(...)
     if select("#", ...) > 4 then
@@ -60,7 +60,7 @@ local function parsing(f)
   end
 end
 
--- Lua 5.1 prints 14 digits. Addresses stay secret.
+-- Like `tostring`, but prints 14 digits as Lua 5.1 does, and never reveals memory addresses.
 local function text(value)
   local kind = type(value)
   if kind == "number" then return format("%.14g", value) end
@@ -71,8 +71,8 @@ end
 
 -- Strings.
 
--- Luau counts an attempt to match as one step. It can take long if the pattern is long, or if it has a part
--- that goes through the subject: a balanced pair, or the repetition of a capture.
+-- Luau counts each match attempt as one step. Charge more if the pattern is long, or if it has an item
+-- that scans the subject: a balanced match (`%b`) or a back-reference (`%1`).
 local function weigh_pattern(subject, pattern)
   local bytes = size(pattern)
   if bytes > 64 then weigh(bytes / 64) end
@@ -80,7 +80,7 @@ local function weigh_pattern(subject, pattern)
   if size(subject) > 256 and bytes > 0 and find(pattern, "%%[b1-9]") then weigh(size(subject) / 256) end
 end
 
--- Counts the bytes that a search has passed. An anchored one that fails has passed none.
+-- Charges for the bytes that a search has scanned. A failed anchored search is free.
 local function searched(subject, pattern, start, is_plain, first, last, ...)
   if not first and not is_plain and sub(pattern, 1, 1) == "^" then return nil end
   local bytes = size(subject)
@@ -187,7 +187,7 @@ local tables = library(table, "getn", {
     if place then charge((size(list) - number(place, 1)) / 16) end
     return table.remove(list, place)
   end,
-  -- A comparison is a step only if it is a function of Lua.
+  -- Always compare in a Lua function, because only Lua calls are metered.
   sort = function(list, less)
     table.sort(list, less and function(a, b) return less(a, b) end or function(a, b) return a < b end)
   end,
@@ -245,7 +245,7 @@ local redis = table.freeze({
   error_reply = function(message)
     if type(message) ~= "string" then return { err = WRONG_ARGUMENTS } end
     if sub(message, 1, 1) == "-" then message = part(message, 2) end
-    -- The first word of an error is its kind.
+    -- A Redis error starts with its code, so prefix a single word with `ERR`.
     return { err = search(message, " ", 1, true) and message or "ERR " .. message }
   end,
   status_reply = function(message)

@@ -16,15 +16,15 @@ async def main():
     subscribed = until(lambda: redis.from_url(URL).pubsub_numsub(f"{NAME}__group__chat")[0][1] == 2)
     check("subscribed", subscribed, True)
 
-    async def tell(texts):
+    async def broadcast(texts):
         for text in texts:
             await sender.group_send("chat", {"type": "chat.message", "text": text})
         for server, channel in members:
-            check("heard", [(await server.receive(channel))["text"] for _ in texts], texts)
+            check("received", [(await server.receive(channel))["text"] for _ in texts], texts)
 
-    await tell(["rain", "sun"])
+    await broadcast(["rain", "sun"])
     await asyncio.to_thread(midway)
-    await tell([str(number) for number in range(20)])
+    await broadcast([str(number) for number in range(20)])
 
 
 asyncio.run(main())

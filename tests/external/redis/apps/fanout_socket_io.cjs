@@ -15,12 +15,12 @@ main(async () => {
   const [[one], [, address]] = [await start(), await start()];
   const client = io(address);
   await new Promise((done) => client.on("connect", done));
-  const tell = (news) => {
+  const broadcast = (news) => {
     one.emit("news", news);
     return new Promise((done) => client.once("news", done));
   };
-  check("heard", await tell("rain"), "rain");
+  check("received", await broadcast("rain"), "rain");
   await midway();
-  check("heard later", await tell("sun"), "sun");
+  check("received later", await broadcast("sun"), "sun");
   check("sockets of all servers", (await one.fetchSockets()).length, 1);
 });

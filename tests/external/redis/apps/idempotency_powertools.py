@@ -8,7 +8,7 @@ from types import SimpleNamespace
 from aws_lambda_powertools.utilities.idempotency import idempotent
 from aws_lambda_powertools.utilities.idempotency.exceptions import IdempotencyAlreadyInProgressError
 from aws_lambda_powertools.utilities.idempotency.persistence.cache import CachePersistenceLayer
-from kit import NAME, URL, check, midway, together
+from kit import NAME, URL, check, midway, in_parallel
 
 
 @idempotent(persistence_store=CachePersistenceLayer(url=URL))
@@ -26,8 +26,8 @@ def call(order):
             time.sleep(0.1)
 
 
-charged = together(4, partial(call, NAME))
+charged = in_parallel(4, partial(call, NAME))
 check("charges", len(set(charged)), 1)
 midway()
 check("the stored result", call(NAME), charged[0])
-check("charges of another order", len(set(together(4, partial(call, f"{NAME}-2")))), 1)
+check("charges of another order", len(set(in_parallel(4, partial(call, f"{NAME}-2")))), 1)

@@ -1,4 +1,4 @@
-// What the Node applications share.
+// Helpers for the Node.js applications.
 const { deepStrictEqual } = require("node:assert");
 const { once } = require("node:events");
 const { inspect } = require("node:util");
@@ -10,7 +10,7 @@ exports.sleep = require("node:timers/promises").setTimeout;
 exports.check = (what, found, expected) =>
   deepStrictEqual(found, expected, `${what}: ${inspect(found)}, not ${inspect(expected)}`);
 
-/** Gives the test the chance to kill a node. */
+/** Pauses until standard input closes, so that the test can kill a node. */
 exports.midway = () => {
   console.log("midway");
   return once(process.stdin.resume(), "end");
@@ -24,7 +24,7 @@ exports.serve = async (server) => {
 };
 
 exports.main = (run) => {
-  process.exitCode = 1; // Node also ends when nothing is left that could settle a promise
+  process.exitCode = 1; // Fail if Node.js exits early because a promise can never settle.
   run().then(
     () => process.exit(0),
     (error) => {

@@ -1,4 +1,4 @@
-"""What the Python applications share."""
+"""Helpers for the Python applications."""
 
 import contextlib
 import multiprocessing
@@ -19,21 +19,21 @@ def check(what, found, expected):
 
 
 def midway():
-    """Gives the test the chance to kill a node."""
+    """Pauses until standard input closes, so that the test can kill a node."""
     print("midway")
     sys.stdin.read()
 
 
 def until(read):
-    """The first true value of `read`, or its last one."""
+    """Polls `read` until its result is truthy or the wait times out, and returns the last result."""
     end = time.monotonic() + WAIT_MAX
     while not (value := read()) and time.monotonic() < end:
         time.sleep(0.1)
     return value
 
 
-def together(count, function):
-    """The results of `function` in so many processes."""
+def in_parallel(count, function):
+    """Runs `function` in `count` parallel processes, and returns the results."""
     with multiprocessing.get_context("fork").Pool(count) as pool:
         calls = [pool.apply_async(function) for _ in range(count)]
         return [call.get(WAIT_MAX) for call in calls]
@@ -41,7 +41,7 @@ def together(count, function):
 
 @contextlib.contextmanager
 def worker(*arguments):
-    """Runs a Python module meanwhile."""
+    """Runs a Python module in the background during the `with` block."""
     process = subprocess.Popen([sys.executable, "-m", *arguments], stdin=subprocess.DEVNULL)
     try:
         yield

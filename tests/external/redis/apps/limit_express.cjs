@@ -18,5 +18,5 @@ main(async () => {
     if (call === 3) await midway();
     statuses.push((await fetch(servers[call % 2], { headers: { connection: "close" } })).status);
   }
-  check("the sixth is refused", statuses, [200, 200, 200, 200, 200, 429]);
+  check("the sixth is rejected", statuses, [200, 200, 200, 200, 200, 429]);
 });

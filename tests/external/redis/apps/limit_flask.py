@@ -23,4 +23,4 @@ for strategy, servers in windows.items():
     check(f"{strategy}: three pass", call(servers), [200, 200, 200])
 midway()
 for strategy, servers in windows.items():
-    check(f"{strategy}: the sixth is refused", call(servers), [200, 200, 429])
+    check(f"{strategy}: the sixth is rejected", call(servers), [200, 200, 429])

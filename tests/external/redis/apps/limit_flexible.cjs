@@ -6,11 +6,11 @@ const { url, name, check, midway, main } = require("./kit.cjs");
 main(async () => {
   const open = () => new RateLimiterRedis({ storeClient: new Redis(url), points: 5, duration: 3600 });
   const limiters = [open(), open()];
-  const refused = (why) => (why instanceof Error ? Promise.reject(why) : false);
+  const onRejected = (why) => (why instanceof Error ? Promise.reject(why) : false);
   const passed = [];
   for (let call = 0; call < 6; call++) {
     if (call === 3) await midway();
-    passed.push(await limiters[call % 2].consume(name).then(() => true, refused));
+    passed.push(await limiters[call % 2].consume(name).then(() => true, onRejected));
   }
-  check("the sixth is refused", passed, [true, true, true, true, true, false]);
+  check("the sixth is rejected", passed, [true, true, true, true, true, false]);
 });

@@ -3,7 +3,7 @@
 import time
 
 import redis
-from kit import NAME, WAIT_MAX, URL, check, midway, together
+from kit import NAME, WAIT_MAX, URL, check, midway, in_parallel
 
 
 def count():
@@ -15,10 +15,10 @@ def count():
             client.set(f"{NAME}:count", seen + 1)
 
 
-together(2, count)
+in_parallel(2, count)
 with redis.from_url(URL).lock(NAME, timeout=3600) as held:
     midway()
     check("a second holder", redis.from_url(URL).lock(NAME).acquire(blocking=False), False)
     check("extended", held.extend(60), True)
-together(2, count)
+in_parallel(2, count)
 check("4 x 5 changes", redis.from_url(URL).get(f"{NAME}:count"), b"20")

@@ -5,7 +5,7 @@ const { url, name, check, sleep, midway, main } = require("./kit.cjs");
 
 const open = (retryCount) => {
   const redlock = new Redlock([new Redis(url)], { retryCount, retryDelay: 50 });
-  // Redlock would take an error for a lock that is held, and try again.
+  // Fail on errors, which Redlock would otherwise treat as a held lock and retry.
   return redlock.on("clientError", (error) => Promise.reject(error));
 };
 main(async () => {

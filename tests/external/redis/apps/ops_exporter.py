@@ -1,4 +1,4 @@
-"""Prometheus's exporter: the server is up, and has the figures that dashboards and alerts are made of."""
+"""Prometheus's exporter reports the server as up, with the metrics that dashboards and alerts need."""
 
 import os
 import socket
@@ -8,15 +8,15 @@ import urllib.request
 import redis
 from kit import NAME, URL, check, midway, until
 
-WANTED = "up uptime_in_seconds connected_clients memory_used_bytes commands_processed_total".split()
+REQUIRED = "up uptime_in_seconds connected_clients memory_used_bytes commands_processed_total".split()
 
 
 def scrape():
     text = urllib.request.urlopen("http://%s:%d/metrics" % address).read().decode()
-    figures = dict(line.rsplit(" ", 1) for line in text.splitlines())
-    check("missing", [name for name in WANTED if f"redis_{name}" not in figures], [])
+    metrics = dict(line.rsplit(" ", 1) for line in text.splitlines())
+    check("missing", [name for name in REQUIRED if f"redis_{name}" not in metrics], [])
     # A node that has just started may have an uptime of 0.
-    zero = {name for name in WANTED if float(figures[f"redis_{name}"]) == 0}
+    zero = {name for name in REQUIRED if float(metrics[f"redis_{name}"]) == 0}
     check("zero", zero - {"uptime_in_seconds"}, set())
 
 

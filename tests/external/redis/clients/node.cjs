@@ -2,7 +2,7 @@
 const assert = require("node:assert/strict");
 const { setTimeout: sleep } = require("node:timers/promises");
 
-const [libraryName, way, trial] = process.argv.slice(2);
+const [libraryName, mode, trial] = process.argv.slice(2);
 const library = require(libraryName);
 const { REDIS_URL: url, NAME: name } = process.env;
 const { hostname: host, port, password } = new URL(url);
@@ -10,7 +10,7 @@ const nodes = [0, 1, 2].map((number) => ({ host, port: Number(port) + number }))
 const keys = Array.from({ length: 500 }, (_, number) => `${name}:${number}`);
 const log = (error) => console.error(String(error));
 
-// The plain clients reconnect every 5 ms, so that they meet a node that is still starting.
+// The plain clients reconnect every 5 ms, so that they reach a node that is still starting.
 const ioredis = {
   plain: () => new library(url, { enableReadyCheck: false, retryStrategy: () => 5 }),
   cluster: () => new library.Cluster([nodes[0]], { redisOptions: { password } }),
@@ -35,10 +35,10 @@ const calls = libraryName.startsWith("ioredis") ? ioredis : nodeRedis;
 
 const trials = {
   async count(client) {
-    for (let answers = 0; ; ) {
+    for (let responses = 0; ; ) {
       try {
-        await client.incr(keys[answers % 12]);
-        answers += 1;
+        await client.incr(keys[responses % 12]);
+        responses += 1;
         console.log(String(Date.now()));
       } catch (error) {
         log(error);
@@ -50,7 +50,7 @@ const trials = {
     const text = (key) => key.padEnd(40_000);
     const fill = (commands) => keys.reduce((all, key) => all.set(key, "1").echo(text(key)), commands);
     const expected = keys.flatMap((key) => ["OK", text(key)]);
-    assert.deepEqual(await calls.send(client, fill), expected, "wrong answers");
+    assert.deepEqual(await calls.send(client, fill), expected, "wrong responses");
   },
   async scan(client) {
     const steps = [];
@@ -61,12 +61,12 @@ const trials = {
 };
 
 async function main() {
-  const client = calls[way]().on("error", log);
+  const client = calls[mode]().on("error", log);
   if (calls === nodeRedis) await client.connect();
   await trials[trial](client);
 }
 
-process.exitCode = 1; // Node also ends when nothing is left that could settle a promise
+process.exitCode = 1; // Fail if Node.js exits early because a promise can never settle.
 main().then(
   () => process.exit(0),
   (error) => {

@@ -18,11 +18,11 @@ function check(bool $holds, string $otherwise): void {
 
 switch ($argv[3]) {
     case 'count':
-        for ($answers = 0; ; usleep($redis ? 30_000 : 5_000)) {
+        for ($responses = 0; ; usleep($redis ? 30_000 : 5_000)) {
             try {
                 $redis ??= @connect();
-                if (@$redis->incr($keys[$answers % 12]) !== false) {
-                    $answers += 1;
+                if (@$redis->incr($keys[$responses % 12]) !== false) {
+                    $responses += 1;
                     echo (int) (microtime(true) * 1000), "\n";
                 }
             } catch (RedisException $error) {
@@ -38,7 +38,7 @@ switch ($argv[3]) {
             $commands->set($key, '1')->echo($text);
             array_push($expected, true, $text);
         }
-        check($commands->exec() === $expected, 'wrong answers');
+        check($commands->exec() === $expected, 'wrong responses');
         break;
     case 'scan':
         [$redis, $cursor, $found] = [connect(), null, []];

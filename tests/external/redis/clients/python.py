@@ -47,7 +47,7 @@ def pipeline(client):
         text = key.encode().ljust(40_000)
         commands.set(key, 1).echo(text)
         expected += [True, text]
-    assert commands.execute() == expected, "wrong answers"
+    assert commands.execute() == expected, "wrong responses"
 
 
 def scan(client):

@@ -1,5 +1,5 @@
-/* Preloaded into a node. Reads of the byte in the middle of the file $BAD_FILE fail with EIO, under any of the
- * file's names. */
+/* Preloaded into a node. Reads of the byte in the middle of the file $BAD_FILE fail with EIO, under any of
+ * the file's names. */
 #define _GNU_SOURCE
 #include <errno.h>
 #include <stdlib.h>

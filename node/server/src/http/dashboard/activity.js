@@ -1,7 +1,7 @@
 // The busiest keys, buckets and users, the largest keys, and slow requests: `/v1/top` and `/v1/slow`.
 
-import { $, abridged, bytes, el, latency, say, show, table } from "./element.js";
-import { per } from "./load.js";
+import { $, abridged, bytes, el, latency, setText, render, table } from "./element.js";
+import { formatRate } from "./load.js";
 import { name } from "./value.js";
 
 const ROWS_MAX = 6;
@@ -9,7 +9,7 @@ const ROWS_MAX = 6;
 const row = (...cells) => el("tr", {}, ...cells.map((cell) => el("td", {}, cell)));
 const empty = (text) => el("p", { class: "empty" }, text);
 const clipped = (...parts) => el("span", { class: "clipped" }, ...parts);
-/** Clients choose all these names, also those of buckets that do not exist. */
+/** Renders a bucket and key, escaping both: clients can send any name, even of a nonexistent bucket. */
 const keyOf = (entry) =>
   clipped(
     el("span", { class: "muted" }, name(entry, "bucket"), " "),
@@ -18,13 +18,13 @@ const keyOf = (entry) =>
 
 function list(id, entries, head, cells) {
   const shown = entries.slice(0, ROWS_MAX);
-  show($(id), shown, () =>
+  render($(id), shown, () =>
     table(head, shown.length ? shown.map((entry) => row(...cells(entry))) : [row("none", "")]),
   );
 }
 
 function drawTop({ keys, buckets, users, largest }) {
-  const rate = (label) => (entry) => [label(entry), per(entry.per_second)];
+  const rate = (label) => (entry) => [label(entry), formatRate(entry.per_second)];
   const named = (field) => rate((entry) => clipped(name(entry, field)));
   list("top-keys", keys, ["key", "rate"], rate(keyOf));
   list("top-buckets", buckets, ["bucket", "rate"], named("bucket"));
@@ -45,26 +45,26 @@ function drawSlow({ requests }) {
       el("span", { class: "bad", title: request.message ?? "" }, request.error ?? ""),
     );
   const heads = ["took", "ended", "op", "key", "user", "node", "waited for", "error"];
-  show($("slow"), requests, () =>
+  render($("slow"), requests, () =>
     requests.length ? table(heads, requests.map(describe)) : empty("None in the last 15 minutes."),
   );
 }
 
-/** Asks all nodes, unless the page is hidden, or the token has been refused: that goes to the audit log. */
-export async function lookAtActivity(view) {
-  if (view.notAdmin === view.token || (document.hidden && !$("activity").hidden)) return;
+/** Queries all nodes, unless the page is hidden or the token was denied before (each denial is audited). */
+export async function refreshActivity(view) {
+  if (view.deniedToken === view.token || (document.hidden && !$("activity").hidden)) return;
   const token = view.token;
   try {
-    const [top, slow] = await Promise.all([view.ask("v1/top"), view.ask("v1/slow?limit=8")]);
+    const [top, slow] = await Promise.all([view.fetchJson("v1/top"), view.fetchJson("v1/slow?limit=8")]);
     if (view.token !== token) return;
     drawTop(top);
     drawSlow(slow);
-    const silent = [...new Set([...top.silent, ...slow.silent])];
-    say($("activity-note"), silent.length ? `No response from ${abridged(silent, 12)}.` : "");
+    const unresponsive = [...new Set([...top.silent, ...slow.silent])];
+    setText($("activity-note"), unresponsive.length ? `No response from ${abridged(unresponsive, 12)}.` : "");
     $("activity").hidden = false;
   } catch (error) {
     if (error.status !== 403) throw error;
-    view.notAdmin = token;
-    say($("activity-note"), "The busiest keys and the slow requests need a token with the role admin.");
+    view.deniedToken = token;
+    setText($("activity-note"), "The busiest keys and the slow requests need a token with the role admin.");
   }
 }

@@ -1,44 +1,44 @@
-// The dashboard: queries the node that served it once a second, and shows the answers.
+// The dashboard: queries the node that served it once a second, and shows the responses.
 //
-// It changes nothing. The token comes in the fragment of the URL, which browsers do not send, and
-// is kept only for this tab.
+// It is read-only. The token is passed in the URL fragment, which browsers do not send, and is stored only
+// for this tab.
 
-import { lookAtActivity } from "./activity.js";
-import { Buckets } from "./buckets.js";
-import { change } from "./change.js";
+import { refreshActivity } from "./activity.js";
+import { BucketList } from "./buckets.js";
+import { drawRingChange } from "./change.js";
 import { Chart } from "./chart.js";
-import { $, age, count, el, latency, say, show } from "./element.js";
-import { listen } from "./events.js";
-import { Keys } from "./keys.js";
-import { failures, parse, per, series, spread } from "./load.js";
-import { nodes, notices, showNotices, sites, summary } from "./nodes.js";
-import { path } from "./path.js";
-import { hints, siblings, sync } from "./replicas.js";
+import { $, age, count, el, latency, setText, render } from "./element.js";
+import { followEvents } from "./events.js";
+import { KeyBrowser } from "./keys.js";
+import { failures, parseMetrics, formatRate, chartSeries, drawNodeRates } from "./load.js";
+import { drawNodes, notices, showNotices, drawSites, drawSummary } from "./nodes.js";
+import { drawKeyLocation } from "./path.js";
+import { drawHints, drawSiblings, drawSync } from "./replicas.js";
 import { RingView } from "./ring.js";
-import { percent, utf8 } from "./value.js";
+import { percentEncode, utf8 } from "./value.js";
 
 /** One proxy may serve several clusters under different paths, and each has its own token. */
 const TOKEN_ITEM = `quorate-token:${location.pathname}`;
 const COLOURS = 12;
-/** Milliseconds between queries, and between those that every node has to answer. */
-const LOOK = 1000;
-const LOOK_DEEP = 3000;
+/** The polling intervals: for this node's status, and for queries that involve every node. */
+const STATUS_POLL_MS = 1000;
+const CLUSTER_POLL_MS = 3000;
 
 /** The state that all parts of the page share. */
 const view = {
   token: "",
-  /** The last token that was refused the busiest keys. */
-  notAdmin: null,
+  /** The last token that was denied access to the busiest keys. */
+  deniedToken: null,
   status: null,
   ring: null,
   buckets: [],
   transfers: null,
   order: [],
   since: new Map(),
-  seen: 0,
-  ask,
+  updatedAt: 0,
+  fetchJson,
   explain,
-  reason,
+  describeError,
   colour: (node) => `o${Math.max(0, view.order.indexOf(node)) % COLOURS}`,
   stateOf: (name) => view.status?.nodes.find((node) => node.name === name)?.state ?? "unknown",
   clear() {
@@ -49,8 +49,8 @@ const view = {
   },
 };
 const ring = new RingView(view);
-const keys = new Keys(view);
-const bucketList = new Buckets(view, (bucket) => keys.open(bucket));
+const keys = new KeyBrowser(view);
+const bucketList = new BucketList(view, (bucket) => keys.open(bucket));
 const charts = [
   new Chart(
     $("c-rate"),
@@ -59,7 +59,7 @@ const charts = [
       ["put", "o1", "put"],
       ["other", "o4", "other"],
     ],
-    per,
+    formatRate,
     10,
   ),
   new Chart(
@@ -77,36 +77,36 @@ const charts = [
     $("c-errors"),
     [
       ["failed", "obad", "failed"],
-      ["refused", "o1", "refused"],
+      ["rejected", "o1", "rejected"],
     ],
-    per,
+    formatRate,
     1,
   ),
 ];
 
-class Denied extends Error {}
+class DeniedError extends Error {}
 
-/** Returns the JSON of an answer. `path` is relative, as a proxy may add a prefix. A `body` makes a POST. */
-async function ask(path, body, reviver) {
+/** Fetches JSON, with POST if there is a `body`. `path` is relative, because a proxy may add a prefix. */
+async function fetchJson(path, body, reviver) {
   const headers = { Authorization: `Bearer ${view.token}`, "Content-Type": "application/json" };
   const response = await fetch(path, { headers, method: body ? "POST" : "GET", body: JSON.stringify(body) });
   const json = JSON.parse(await response.text(), reviver);
-  if (response.status === 401) throw new Denied(json.error?.message);
+  if (response.status === 401) throw new DeniedError(json.error?.message);
   if (!response.ok) {
     const error = new Error(json.error?.message ?? response.statusText);
-    throw Object.assign(error, { answered: true, status: response.status });
+    throw Object.assign(error, { hasResponse: true, status: response.status });
   }
   return json;
 }
 
-/** Says why `ask` has failed. If the token is the reason, also asks for another one. */
-function reason(error) {
-  if (error instanceof Denied) demand(error.message);
-  return error.answered || error instanceof Denied ? error.message : "This node is not responding.";
+/** Describes an error from `fetchJson`. If the token was rejected, also prompts for another one. */
+function describeError(error) {
+  if (error instanceof DeniedError) promptForToken(error.message);
+  return error.hasResponse || error instanceof DeniedError ? error.message : "This node is not responding.";
 }
 
-/** Narrows each partition's `replicas` to the site of the answering node. `everywhere` keeps all. */
-function ofOwnSite(whole, { nodes, answered_by }) {
+/** Limits each partition's `replicas` to the responding node's site. `everywhere` has all sites. */
+function localRing(whole, { nodes, answered_by }) {
   const siteOf = new Map(whole.nodes.map(({ name, site }) => [name, site]));
   const own = nodes.find(({ name }) => name === answered_by)?.site;
   const site = [...siteOf.values()].includes(own) ? own : whole.nodes[0].site;
@@ -119,36 +119,36 @@ function ofOwnSite(whole, { nodes, answered_by }) {
 }
 
 /** Queries the status, the load and the metrics, and the ring if it has changed. */
-async function look() {
+async function refreshStatus() {
   const [status, { buckets }, load, metrics] = await Promise.all([
-    ask("v1/status"),
-    ask("v1/buckets"),
-    ask("v1/load"),
+    fetchJson("v1/status"),
+    fetchJson("v1/buckets"),
+    fetchJson("v1/load"),
     fetch("metrics").then((response) => response.text()),
   ]);
   const { epoch, ring_state } = status.cluster;
   if (!view.ring || view.ring.epoch !== epoch || view.ring.state !== ring_state)
-    view.ring = ofOwnSite(await ask("v1/ring"), status);
+    view.ring = localRing(await fetchJson("v1/ring"), status);
   view.status = status;
   view.buckets = buckets;
-  offerBuckets(buckets);
+  fillBucketSelector(buckets);
   const known = [...status.nodes, ...view.ring.nodes].map(({ name }) => name);
   view.order = [...new Set(known)].sort((a, b) => a.localeCompare(b, "en", { numeric: true }));
   status.nodes.sort((a, b) => view.order.indexOf(a.name) - view.order.indexOf(b.name));
-  const samples = parse(metrics);
-  view.seen = Date.now();
+  const samples = parseMetrics(metrics);
+  view.updatedAt = Date.now();
   $("main").hidden = false;
   document.body.classList.remove("stale");
-  summary(view);
+  drawSummary(view);
   showNotices(notices(view));
-  nodes(view, ring);
-  sites(view);
+  drawNodes(view, ring);
+  drawSites(view);
   ring.draw();
-  hints(view);
-  siblings(samples);
-  const lines = series(load);
+  drawHints(view);
+  drawSiblings(samples);
+  const lines = chartSeries(load);
   for (const chart of charts) chart.draw(lines, load.until);
-  spread(view, load);
+  drawNodeRates(view, load);
   bucketList.draw();
   showFailures(samples);
 }
@@ -158,83 +158,84 @@ function showFailures(samples) {
   const figure = $("c-errors");
   const note =
     figure.querySelector(".since") ?? figure.appendChild(el("p", { class: "since muted small" }));
-  const me = view.status.answered_by;
-  show(note, found, () =>
+  const localNode = view.status.answered_by;
+  render(note, found, () =>
     found.length
       ? [
-          `On ${me} since it started: ${found
+          `On ${localNode} since it started: ${found
             .slice(0, 4)
-            .map(([op, word, many]) => `${op} ${word.replaceAll("_", " ")} ${count(many)}`)
+            .map(([op, outcome, times]) => `${op} ${outcome.replaceAll("_", " ")} ${count(times)}`)
             .join(", ")}`,
         ]
-      : [`None on ${me} since it started.`],
+      : [`None on ${localNode} since it started.`],
   );
 }
 
-async function lookDeep() {
-  const [pairs, transfers] = await Promise.all([ask("v1/repair"), ask("v1/transfers")]);
+async function refreshMaintenance() {
+  const [pairs, transfers] = await Promise.all([fetchJson("v1/repair"), fetchJson("v1/transfers")]);
   let plan = null;
   if (transfers.staged.length && transfers.state === "stable") {
-    plan = await ask("v1/plan").catch((error) => ({ error: error.message }));
+    plan = await fetchJson("v1/plan").catch((error) => ({ error: error.message }));
   }
   view.transfers = transfers;
   if (!view.ring) return;
-  sync(view, pairs);
-  change(view, transfers, plan);
+  drawSync(view, pairs);
+  drawRingChange(view, transfers, plan);
 }
 
-function trouble(error) {
-  if (error instanceof Denied) {
-    demand(error.message);
+function showError(error) {
+  if (error instanceof DeniedError) {
+    promptForToken(error.message);
     return;
   }
   document.body.classList.add("stale");
-  const me = view.status?.answered_by ?? "This node";
+  const localNode = view.status?.answered_by ?? "This node";
   $("summary").className = "bad";
-  say($("summary"), error.answered ? `${me} cannot serve requests` : `${me} is not responding`);
-  const why = error.answered
-    ? `${me} reports: ${error.message}.`
-    : `${me} is not responding. Try the dashboard of another node.`;
-  const seen = new Date(view.seen).toLocaleTimeString();
-  const since = view.seen ? ` Showing data from ${seen}.` : "";
+  setText($("summary"), `${localNode} ${error.hasResponse ? "cannot serve requests" : "is not responding"}`);
+  const why = error.hasResponse
+    ? `${localNode} reports: ${error.message}.`
+    : `${localNode} is not responding. Try the dashboard of another node.`;
+  const updatedAt = new Date(view.updatedAt).toLocaleTimeString();
+  const since = view.updatedAt ? ` Showing data from ${updatedAt}.` : "";
   showNotices([["bad", `${why}${since} Trying again.`]]);
 }
 
-/** Repeats `what` while the token stays the same; ten times less often if the page is hidden. */
-async function repeat(what, every) {
+/** Repeats `task` until the token changes; ten times less often while the page is hidden. */
+async function repeat(task, intervalMs) {
   const token = view.token;
   while (view.token === token) {
     try {
-      await what();
+      await task();
     } catch (error) {
-      if (view.token === token) trouble(error);
+      if (view.token === token) showError(error);
     }
     const slowdown = document.hidden ? 10 : 1;
     await new Promise((resolve) => {
-      setTimeout(resolve, every * slowdown);
+      setTimeout(resolve, intervalMs * slowdown);
     });
   }
 }
 
-function freshness() {
-  if (!view.seen || !view.token) {
-    say($("seen"), "");
+function showFreshness() {
+  if (!view.updatedAt || !view.token) {
+    setText($("seen"), "");
     return;
   }
-  const late = (Date.now() - view.seen) / 1000;
-  say($("seen"), `seen by ${view.status.answered_by}, ${late < 3 ? "live" : `${age(late)} ago`}`);
+  const late = (Date.now() - view.updatedAt) / 1000;
+  setText($("seen"), `seen by ${view.status.answered_by}, ${late < 3 ? "live" : `${age(late)} ago`}`);
 }
 
 /** Shows where a key is stored. `key` and `sort` are bytes. */
 async function explain(bucket, key, sort) {
   try {
-    const query = sort.length ? `&sort=${percent(sort)}` : "";
-    const found = await ask(`v1/explain/${encodeURIComponent(bucket)}?key=${percent(key)}${query}`);
-    path(found, view);
+    const query = sort.length ? `&sort=${percentEncode(sort)}` : "";
+    const url = `v1/explain/${encodeURIComponent(bucket)}?key=${percentEncode(key)}${query}`;
+    const found = await fetchJson(url);
+    drawKeyLocation(found, view);
     ring.mark(found);
   } catch (error) {
     ring.mark(null);
-    $("path").replaceChildren(el("p", { class: "bad" }, reason(error)));
+    $("path").replaceChildren(el("p", { class: "bad" }, describeError(error)));
   }
   $("path").scrollIntoView({ block: "nearest" });
 }
@@ -244,11 +245,11 @@ $("explain").addEventListener("submit", (event) => {
   explain($("bucket").value, utf8($("key").value), utf8($("sort").hidden ? "" : $("sort").value));
 });
 
-/** Offers the buckets that the token may read. */
-function offerBuckets(buckets) {
+/** Fills the bucket selector with the buckets that the token may read. */
+function fillBucketSelector(buckets) {
   const chosen = $("bucket").value;
   const names = buckets.map(({ name }) => name);
-  show($("bucket"), names, () => names.map((name) => el("option", {}, name)));
+  render($("bucket"), names, () => names.map((name) => el("option", {}, name)));
   if (names.includes(chosen)) $("bucket").value = chosen;
   const isSorted = () => buckets.some(({ name, sorted }) => sorted && name === $("bucket").value);
   $("bucket").onchange = () => ($("sort").hidden = !isSorted());
@@ -268,12 +269,12 @@ document.addEventListener("keydown", (event) => {
   $("key").focus();
 });
 
-function demand(why) {
+function promptForToken(why) {
   view.token = "";
   sessionStorage.removeItem(TOKEN_ITEM);
-  say($("token-why"), why ? `The token was rejected: ${why}.` : "");
-  say($("summary"), "");
-  say($("facts"), "");
+  setText($("token-why"), why ? `The token was rejected: ${why}.` : "");
+  setText($("summary"), "");
+  setText($("facts"), "");
   document.title = "Quorate";
   showNotices([]);
   keys.close();
@@ -290,10 +291,10 @@ function open(token) {
   sessionStorage.setItem(TOKEN_ITEM, token);
   $("ask-token").hidden = true;
   $("summary").className = "";
-  say($("summary"), "Connecting …");
-  repeat(look, LOOK);
-  repeat(lookDeep, LOOK_DEEP);
-  repeat(() => lookAtActivity(view), LOOK_DEEP);
+  setText($("summary"), "Connecting …");
+  repeat(refreshStatus, STATUS_POLL_MS);
+  repeat(refreshMaintenance, CLUSTER_POLL_MS);
+  repeat(() => refreshActivity(view), CLUSTER_POLL_MS);
 }
 
 $("ask-token").addEventListener("submit", (event) => {
@@ -301,10 +302,10 @@ $("ask-token").addEventListener("submit", (event) => {
   open($("token").value.trim());
 });
 
-const given = new URLSearchParams(location.hash.slice(1)).get("token");
-if (given) history.replaceState(null, "", location.pathname);
-const token = given || sessionStorage.getItem(TOKEN_ITEM);
-setInterval(freshness, 1000);
+const urlToken = new URLSearchParams(location.hash.slice(1)).get("token");
+if (urlToken) history.replaceState(null, "", location.pathname);
+const token = urlToken || sessionStorage.getItem(TOKEN_ITEM);
+setInterval(showFreshness, 1000);
 if (token) open(token);
-else demand("");
-listen(view);
+else promptForToken("");
+followEvents(view);

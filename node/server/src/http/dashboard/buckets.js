@@ -1,15 +1,15 @@
 // The buckets, with their settings and sizes. Measuring reads from the cluster, so each bucket is measured
 // once, one after the other, and again only on request.
 
-import { $, age, button, bytes, count, el, say, show, table } from "./element.js";
+import { $, age, button, bytes, count, el, setText, render, table } from "./element.js";
 
 const SIGNS = { exact: "", estimate: "≈ ", at_least: "≥ " };
 
-/** The maximum number of buckets that are measured before somebody asks for it. */
-const UNASKED_MAX = 50;
+/** The maximum number of buckets that are measured automatically. */
+const AUTO_MEASURE_MAX = 50;
 
 function amount({ value, accuracy }, format) {
-  // An estimate has no more than two digits that mean something.
+  // An estimate has only two significant digits.
   const shown = accuracy === "estimate" ? Number(value.toPrecision(2)) : value;
   return `${SIGNS[accuracy]}${format(shown)}`;
 }
@@ -26,10 +26,10 @@ function settings({ mode, sorted, n, sites, ttl_ms, feed_ms, indexes }) {
   return all.filter(Boolean).join(" · ");
 }
 
-export class Buckets {
-  /** By name: a size, or an `error`. */
+export class BucketList {
+  /** Maps a bucket's name to its size, or to an `error`. */
   sizes = new Map();
-  limit = UNASKED_MAX;
+  limit = AUTO_MEASURE_MAX;
   busy = false;
 
   /** `choose` is called with the bucket whose name is pressed. */
@@ -47,8 +47,8 @@ export class Buckets {
     const names = new Set(buckets.map(({ name }) => name));
     for (const name of this.sizes.keys()) if (!names.has(name)) this.sizes.delete(name);
     const heads = ["bucket", "keys", "items", "size"];
-    // The rows stay while sizes arrive, so that a button in them keeps the focus.
-    show($("buckets"), buckets, () => table(heads, buckets.map((bucket) => this.row(bucket))));
+    // Update rows in place as sizes arrive, so that a focused button keeps the focus.
+    render($("buckets"), buckets, () => table(heads, buckets.map((bucket) => this.row(bucket))));
     $("buckets")
       .querySelectorAll("tbody tr")
       .forEach((row, at) => this.fill(row, buckets[at], at));
@@ -71,18 +71,18 @@ export class Buckets {
     const texts = size?.keys
       ? [amount(size.keys, count), bucket.sorted ? amount(size.items, count) : "", amount(size.bytes, bytes)]
       : ["", "", size || at >= this.limit ? "–" : "…"];
-    texts.forEach((text, column) => say(row.cells[column + 1], text));
-    say(row.querySelector(".bad"), size?.error ? `Not measured: ${size.error}` : "");
+    texts.forEach((text, column) => setText(row.cells[column + 1], text));
+    setText(row.querySelector(".bad"), size?.error ? `Not measured: ${size.error}` : "");
   }
 
   async measure() {
     const next = this.view.buckets.slice(0, this.limit).find(({ name }) => !this.sizes.has(name));
     if (this.busy || !next || !this.view.token) return;
     this.busy = true;
-    const asked = this.view.ask(`v1/buckets/${encodeURIComponent(next.name)}/size`);
-    this.sizes.set(next.name, await asked.catch((error) => ({ error: this.view.reason(error) })));
+    const request = this.view.fetchJson(`v1/buckets/${encodeURIComponent(next.name)}/size`);
+    this.sizes.set(next.name, await request.catch((error) => ({ error: this.view.describeError(error) })));
     this.busy = false;
-    say($("measured"), `last measured at ${new Date().toLocaleTimeString()}`);
+    setText($("measured"), `last measured at ${new Date().toLocaleTimeString()}`);
     this.draw();
   }
 }

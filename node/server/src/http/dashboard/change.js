@@ -1,32 +1,32 @@
 // Staged changes of the ring, and the progress of a running one.
 
-import { $, bar, bytes, command, el, plural, progress, say, show, table } from "./element.js";
+import { $, bar, bytes, command, el, plural, progress, setText, render, table } from "./element.js";
 
 const percent = (share) => `${(share * 100).toFixed(1)} %`;
 
 /** `plan` exists only if staged changes can be committed. */
-export function change(view, transfers, plan) {
-  const under = transfers.state !== "stable";
-  say(
+export function drawRingChange(view, transfers, plan) {
+  const isChanging = transfers.state !== "stable";
+  setText(
     $("h-change"),
-    under ? "Change in progress" : transfers.staged.length ? "Staged change" : "Ring change",
+    isChanging ? "Change in progress" : transfers.staged.length ? "Staged change" : "Ring change",
   );
-  $("change").classList.toggle("quiet", !under && !transfers.staged.length);
-  show($("change-body"), [transfers, plan], () =>
-    under
-      ? underWay(view, transfers)
+  $("change").classList.toggle("quiet", !isChanging && !transfers.staged.length);
+  render($("change-body"), [transfers, plan], () =>
+    isChanging
+      ? renderProgress(view, transfers)
       : transfers.staged.length
         ? staged(view, transfers, plan)
-        : el("p", { class: "empty" }, atRest(transfers)),
+        : el("p", { class: "empty" }, describeStable(transfers)),
   );
 }
 
-/** A scoped token gets neither the note nor the staged changes. */
-function atRest({ note }) {
+/** Describes a stable ring. A scoped token receives neither `note` nor the staged changes. */
+function describeStable({ note }) {
   return note ? `Nothing is staged. The last change: ${note}.` : "No ring change is in progress.";
 }
 
-function underWay(view, { note, state, epoch, transfers, stalls }) {
+function renderProgress(view, { note, state, epoch, transfers, stalls }) {
   const place = ({ node }) => view.order.indexOf(node);
   const sorted = [...transfers].sort((a, b) => place(a) - place(b));
   const idle = sorted.filter((row) => row.adopted && !row.total);
@@ -48,7 +48,7 @@ function underWay(view, { note, state, epoch, transfers, stalls }) {
     busy.length
       ? table(
           heads,
-          busy.map((row) => transfer(view, row)),
+          busy.map((row) => transferRow(view, row)),
         )
       : null,
     idle.length ? el("p", { class: "muted small" }, `Nothing to receive: ${list(idle)}`) : null,
@@ -60,7 +60,7 @@ function underWay(view, { note, state, epoch, transfers, stalls }) {
 
 const list = (rows) => rows.map(({ node }) => node).join(", ");
 
-function transfer(view, row) {
+function transferRow(view, row) {
   const state = row.adopted ? "takes part" : "progress unknown";
   return el(
     "tr",

@@ -1,29 +1,29 @@
 // Line charts of the last few minutes, with the newest values or those under the pointer.
 
-import { el, say } from "./element.js";
-import { SPAN } from "./load.js";
+import { el, setText } from "./element.js";
+import { SPAN_SECONDS } from "./load.js";
 
 const HEIGHT = 132;
 const LEFT = 52;
 const TOP = 8;
 const BOTTOM = HEIGHT - 18;
 
-function nice(most) {
-  const power = 10 ** Math.floor(Math.log10(most));
-  return [1, 2, 5, 10].map((step) => step * power).find((bound) => most <= bound * 1.0001);
+function roundUpScale(max) {
+  const power = 10 ** Math.floor(Math.log10(max));
+  return [1, 2, 5, 10].map((step) => step * power).find((bound) => max <= bound * 1.0001);
 }
 
 export class Chart {
-  /** `lines` are [name, class, series]; the axis reaches at least to `least`. */
-  constructor(figure, lines, unit, least) {
-    Object.assign(this, { figure, lines, unit, least, hover: null });
+  /** Each of `lines` is [name, CSS class, series name]. The y axis extends at least to `minScale`. */
+  constructor(figure, lines, unit, minScale) {
+    Object.assign(this, { figure, lines, unit, minScale, hover: null });
     this.svg = el("svg", { role: "img", height: HEIGHT });
-    this.figures = lines.map(([name, own]) => el("dd", { class: own }));
+    this.figures = lines.map(([name, cssClass]) => el("dd", { class: cssClass }));
     this.legend = el(
       "dl",
       { class: "legend" },
-      ...lines.map(([name, own], at) =>
-        el("div", { class: own }, el("dt", {}, el("i", { class: "chip" }), name), this.figures[at]),
+      ...lines.map(([name, cssClass], at) =>
+        el("div", { class: cssClass }, el("dt", {}, el("i", { class: "chip" }), name), this.figures[at]),
       ),
     );
     figure.append(this.legend, this.svg);
@@ -52,15 +52,15 @@ export class Chart {
       .flat()
       .map(([, value]) => value)
       .filter((value) => value !== null);
-    const most = nice(Math.max(...known, this.least));
-    const x = (when) => right - ((this.now - when) / SPAN) * (right - LEFT);
-    const y = (value) => BOTTOM - (value / most) * (BOTTOM - TOP);
+    const max = roundUpScale(Math.max(...known, this.minScale));
+    const x = (when) => right - ((this.now - when) / SPAN_SECONDS) * (right - LEFT);
+    const y = (value) => BOTTOM - (value / max) * (BOTTOM - TOP);
     const parts = [0, 0.5, 1].flatMap((share) => [
-      el("line", { class: "grid", x1: LEFT, x2: right, y1: y(share * most), y2: y(share * most) }),
+      el("line", { class: "grid", x1: LEFT, x2: right, y1: y(share * max), y2: y(share * max) }),
       el(
         "text",
-        { x: LEFT - 8, y: y(share * most) + 4, "text-anchor": "end" },
-        share ? this.unit(share * most) : "0",
+        { x: LEFT - 8, y: y(share * max) + 4, "text-anchor": "end" },
+        share ? this.unit(share * max) : "0",
       ),
     ]);
     for (const minutes of [4, 2, 0]) {
@@ -74,8 +74,8 @@ export class Chart {
       );
     }
     const when =
-      this.hover === null ? null : this.now - ((right - this.hover) / (right - LEFT)) * SPAN;
-    this.lines.forEach(([, own], at) => parts.push(...line(all[at], own, x, y)));
+      this.hover === null ? null : this.now - ((right - this.hover) / (right - LEFT)) * SPAN_SECONDS;
+    this.lines.forEach(([, cssClass], at) => parts.push(...line(all[at], cssClass, x, y)));
     if (when !== null && LEFT <= this.hover) {
       parts.push(
         el("line", { class: "cursor", x1: this.hover, x2: this.hover, y1: TOP, y2: BOTTOM }),
@@ -84,11 +84,11 @@ export class Chart {
     this.svg.setAttribute("width", width);
     this.svg.setAttribute("viewBox", `0 0 ${width} ${HEIGHT}`);
     this.svg.replaceChildren(...parts);
-    this.tell(all, when);
+    this.updateLegend(all, when);
   }
 
-  tell(all, when) {
-    const said = this.lines.map(([name], at) => {
+  updateLegend(all, when) {
+    const labels = this.lines.map(([name], at) => {
       const values = all[at];
       const nearest =
         when === null
@@ -100,15 +100,15 @@ export class Chart {
             );
       const value = nearest?.[1];
       const text = value === null || value === undefined ? "–" : this.unit(value);
-      say(this.figures[at], text);
+      setText(this.figures[at], text);
       return `${name} ${text}`;
     });
-    this.svg.setAttribute("aria-label", said.join(", "));
+    this.svg.setAttribute("aria-label", labels.join(", "));
   }
 }
 
 /** A line with gaps where values are unknown, and the area below it. */
-function line(values, own, x, y) {
+function line(values, cssClass, x, y) {
   const runs = [];
   let run = null;
   for (const [when, value] of values) {
@@ -120,12 +120,12 @@ function line(values, own, x, y) {
     run.push(`${x(when).toFixed(1)} ${y(value).toFixed(1)}`);
   }
   const lines = runs.filter((run) => 1 < run.length);
-  const ground = lines.map(
+  const areas = lines.map(
     (run) =>
       `M${run[0].split(" ")[0]} ${BOTTOM}L${run.join("L")}L${run.at(-1).split(" ")[0]} ${BOTTOM}Z`,
   );
   return [
-    el("path", { d: ground.join(""), class: `ground ${own}` }),
-    el("path", { d: lines.map((run) => `M${run.join("L")}`).join(""), class: `line ${own}` }),
+    el("path", { d: areas.join(""), class: `ground ${cssClass}` }),
+    el("path", { d: lines.map((run) => `M${run.join("L")}`).join(""), class: `line ${cssClass}` }),
   ];
 }

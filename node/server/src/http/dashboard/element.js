@@ -1,10 +1,10 @@
 // Creates and updates elements, and formats numbers.
 
-const DRAWN = ["svg", "path", "line", "circle", "text", "tspan", "g", "rect", "polygon"];
+const SVG_TAGS = ["svg", "path", "line", "circle", "text", "tspan", "g", "rect", "polygon"];
 
 /** Creates an element with attributes and children. */
 export function el(name, attributes = {}, ...children) {
-  const node = DRAWN.includes(name)
+  const node = SVG_TAGS.includes(name)
     ? document.createElementNS("http://www.w3.org/2000/svg", name)
     : document.createElement(name);
   for (const [key, value] of Object.entries(attributes)) {
@@ -16,9 +16,9 @@ export function el(name, attributes = {}, ...children) {
 
 export const $ = (id) => document.getElementById(id);
 
-/** Rebuilds the content of `parent` only if `what` has changed, to keep focus and selection. */
-export function show(parent, what, build) {
-  const shown = JSON.stringify(what);
+/** Rebuilds the content of `parent` only if `state` has changed, to keep focus and selection. */
+export function render(parent, state, build) {
+  const shown = JSON.stringify(state);
   if (parent.shown === shown) return;
   parent.shown = shown;
   const built = build();
@@ -26,7 +26,7 @@ export function show(parent, what, build) {
 }
 
 /** Replaces the text of an element if it has changed. */
-export function say(node, text) {
+export function setText(node, text) {
   if (node.textContent !== String(text)) node.textContent = text;
 }
 
@@ -84,7 +84,7 @@ export function command(text) {
   return line;
 }
 
-/** A bar for a share. Without a label it is hidden from screen readers. */
+/** A bar for a fraction from 0 to 1. Without a label it is hidden from screen readers. */
 export function bar(share, label) {
   const hidden = label ? { role: "img", "aria-label": label } : { "aria-hidden": "true" };
   return el(
@@ -102,7 +102,7 @@ export const abridged = (names, shown) =>
   names.slice(0, shown).join(", ") + (names.length > shown ? ` and ${names.length - shown} more` : "");
 
 /** True if the cluster has too many nodes to give each a card, a row or a column. */
-export const isCrowd = (view) => view.order.length > 12;
+export const isLargeCluster = (view) => view.order.length > 12;
 
 export function bytes(number) {
   const units = ["B", "KiB", "MiB", "GiB", "TiB"];
@@ -155,7 +155,7 @@ export const pill = (word) =>
     ` ${word}`,
   );
 
-/** The progress of a long job: part and bytes done, rate, and time left. */
+/** Formats the progress of a long job: percentage and bytes done, rate, and time remaining. */
 export function progress(job) {
   const done = `${Math.floor(job.millionths / 10000)} %, ${bytes(job.bytes)}`;
   if (job.seconds_left === null) return done;

@@ -2,17 +2,17 @@
 
 import { $, el, plural, tone } from "./element.js";
 
-const KEPT = 200;
+const EVENTS_MAX = 200;
 const ALARMS = /corrupt|differ|damaged|failed|fork|forced/;
 const KEY_LENGTH = 60;
-/** Kinds whose names in JSON are not the words for people. */
-const KINDS = {
+/** Display text for event kinds whose JSON names are not self-explanatory. */
+const KIND_LABELS = {
   dropped_removed: "removed the data of a dropped bucket",
   gc_blocked: "garbage collection blocked",
 };
 
 /** Bucket and key for display: unprintable characters are percent-encoded, long keys are cut. */
-function named(bucket, key, base64) {
+function formatKey(bucket, key, base64) {
   const hex = (byte) => `%${byte.charCodeAt(0).toString(16).padStart(2, "0")}`;
   const text = base64
     ? atob(base64).replace(/[^ -~]/g, hex)
@@ -20,28 +20,28 @@ function named(bucket, key, base64) {
   return `${bucket}/${text.length <= KEY_LENGTH ? text : `${text.slice(0, KEY_LENGTH)}…`}`;
 }
 
-function words({ kind, node, state, epoch, count, bucket, key, key_base64, ...rest }) {
+function describeEvent({ kind, node, state, epoch, count, bucket, key, key_base64, ...rest }) {
   if (kind === "index_built") return `index ${rest.index} of ${bucket} is built`;
   if (kind === "membership") return `${node} is ${state}`;
   if (kind === "ready") return "ready to serve";
   if (kind === "ring") return `ring ${epoch} is ${state}`;
-  const where = bucket && named(bucket, key, key_base64);
+  const where = bucket && formatKey(bucket, key, key_base64);
   if (kind === "many_items") return `${where} is in a collection of a million items or more`;
   if (kind === "many_siblings") return `${where} has ${plural(count, "sibling")}`;
-  const what = [
+  const details = [
     where,
     node,
     epoch && `ring ${epoch}`,
     count,
     ...Object.entries(rest).map(([name, value]) => `${name} ${value}`),
   ];
-  return [KINDS[kind] ?? kind.replaceAll("_", " "), ...what.filter(Boolean)].join(" · ");
+  return [KIND_LABELS[kind] ?? kind.replaceAll("_", " "), ...details.filter(Boolean)].join(" · ");
 }
 
-function tell(entry, view) {
+function addEvent(entry, view) {
   const { number, at, seen_by, times, ...event } = entry;
   if (event.kind === "membership") view.since.set(event.node, at);
-  const how = ALARMS.test(event.kind)
+  const severity = ALARMS.test(event.kind)
     ? "bad"
     : event.kind === "ring"
       ? "info"
@@ -52,7 +52,7 @@ function tell(entry, view) {
           : "good";
   const time = new Date(at);
   const today = time.toDateString() === new Date().toDateString();
-  // An event replaces an earlier one that it repeats.
+  // A repeated event replaces its earlier entry.
   const about = JSON.stringify({ ...event, count: null });
   const items = [...$("events").children];
   items.find((item) => item.dataset.about === about)?.remove();
@@ -64,16 +64,16 @@ function tell(entry, view) {
       { datetime: at, title: at },
       today ? time.toLocaleTimeString() : time.toLocaleString(),
     ),
-    el("span", { class: `bullet ${how}`, "aria-hidden": "true" }),
-    el("span", {}, words(event) + (1 < times ? ` · ${times} times` : "")),
+    el("span", { class: `bullet ${severity}`, "aria-hidden": "true" }),
+    el("span", {}, describeEvent(event) + (1 < times ? ` · ${times} times` : "")),
   );
   $("events").prepend(item);
   $("no-events").hidden = true;
-  while (KEPT < $("events").children.length) $("events").lastChild.remove();
+  while (EVENTS_MAX < $("events").children.length) $("events").lastChild.remove();
 }
 
-/** Reads events for ever, whenever there is a token. */
-export async function listen(view) {
+/** Follows the event stream indefinitely, whenever there is a token. */
+export async function followEvents(view) {
   let after = 0;
   for (;;) {
     try {
@@ -92,15 +92,15 @@ export async function listen(view) {
             const id = block.match(/^id: (\d+)$/m)?.[1];
             if (id && data) {
               after = Number(id);
-              tell(JSON.parse(data), view);
+              addEvent(JSON.parse(data), view);
             }
           }
         }
       }
     } catch {
-      /* The node does not answer; try again. */
+      /* The node is unreachable; retry. */
     }
-    // If the node has restarted, its numbers begin again from one.
+    // Start from the beginning, because event ids restart at one if the node has restarted.
     after = 0;
     await new Promise((resolve) => {
       setTimeout(resolve, 2000);

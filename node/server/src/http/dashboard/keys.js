@@ -1,18 +1,18 @@
-// Looks into a bucket: its keys, the items of a collection, and the siblings of one of them. It only reads.
+// A read-only bucket browser: keys, the items of a collection, and the siblings of a key or item.
 
-import { $, button, el, plural, say } from "./element.js";
-import { base64, conflict, field, keepDigits, name, percent, sibling, utf8 } from "./value.js";
+import { $, button, el, plural, setText } from "./element.js";
+import { base64, conflict, fieldBytes, keepDigits, name, percentEncode, sibling, utf8 } from "./value.js";
 
 const KEYS_PAGE = 50;
-/** A sorted bucket lists each item, so a page of it has fewer keys. */
+/** A sorted bucket's listing has an entry per item, so it needs larger pages to show enough keys. */
 const SORTED_PAGE = 500;
 const ITEMS_PAGE = 25;
-/** A page may bring nothing new. One press of a button reads at most this many. */
+/** A page may contain no new keys, so one click reads up to this many pages. */
 const PAGES_MAX = 10;
 
-const note = (text, how = "empty") => el("p", { class: how }, text);
+const note = (text, severity = "empty") => el("p", { class: severity }, text);
 
-/** Puts a new element into a pane. Answers that come late then go to an element that is no longer shown. */
+/** Replaces a pane's content with a new element, so that late responses update only the detached one. */
 function pane(id, ...children) {
   const inner = el("div", {}, ...children);
   $(id).replaceChildren(inner);
@@ -30,7 +30,7 @@ function choice(choose, ...content) {
   return el("li", {}, row);
 }
 
-export class Keys {
+export class KeyBrowser {
   bucket = null;
 
   constructor(view) {
@@ -47,7 +47,7 @@ export class Keys {
   open(bucket) {
     this.bucket = bucket;
     this.path = encodeURIComponent(bucket.name);
-    say($("h-keys"), `Keys in ${bucket.name}`);
+    setText($("h-keys"), `Keys in ${bucket.name}`);
     $("keys-card").hidden = false;
     $("prefix").value = "";
     this.list("");
@@ -66,14 +66,14 @@ export class Keys {
     }
   }
 
-  /** Fills `parent` with a list that grows by pages. `page` takes a cursor, and returns rows and the next. */
-  paged(parent, none, page) {
+  /** Adds a paginated list to `parent`. `page` takes a cursor, and returns the rows and the next cursor. */
+  paged(parent, emptyText, page) {
     const [list, status] = [el("ul", { class: "choices" }), el("p", { role: "status" })];
     let cursor = "";
     const more = button("quiet", async () => {
       more.disabled = true;
       status.className = "empty small";
-      say(status, "Reading …");
+      setText(status, "Reading …");
       try {
         for (let pages = 0; pages < PAGES_MAX; pages++) {
           const [rows, next] = await page(encodeURIComponent(cursor));
@@ -82,10 +82,10 @@ export class Keys {
           if (cursor === null || rows.length) break;
         }
         const shown = list.children.length;
-        say(status, cursor !== null ? `${shown} so far.` : shown ? `${shown} in all.` : none);
+        setText(status, cursor !== null ? `${shown} so far.` : shown ? `${shown} in all.` : emptyText);
       } catch (error) {
         status.className = "bad";
-        say(status, this.view.reason(error));
+        setText(status, this.view.describeError(error));
       }
       more.disabled = false;
       more.hidden = cursor === null;
@@ -97,16 +97,16 @@ export class Keys {
   list(prefix) {
     this.empty("items", "value");
     const limit = this.bucket.sorted ? SORTED_PAGE : KEYS_PAGE;
-    const url = `kv/${this.path}?prefix=${percent(utf8(prefix))}&limit=${limit}`;
+    const url = `kv/${this.path}?prefix=${percentEncode(utf8(prefix))}&limit=${limit}`;
     const head = el("h3", {}, "Keys ", el("span", { class: "aside" }, "in hash order"));
-    const none = prefix ? "No key has this prefix." : "The bucket is empty.";
+    const emptyText = prefix ? "No key has this prefix." : "The bucket is empty.";
     let last = null;
-    this.paged(pane("keys", head), none, async (cursor) => {
-      const page = await this.view.ask(`${url}&cursor=${cursor}`);
-      // The items of a collection follow each other.
+    this.paged(pane("keys", head), emptyText, async (cursor) => {
+      const page = await this.view.fetchJson(`${url}&cursor=${cursor}`);
+      // A collection's items are adjacent, so skip consecutive duplicates of a key.
       const fresh = page.items.filter((item) => {
         const before = last;
-        last = percent(field(item, "key"));
+        last = percentEncode(fieldBytes(item, "key"));
         return last !== before;
       });
       const row = ({ key, key_base64 }) =>
@@ -115,23 +115,25 @@ export class Keys {
     });
   }
 
-  /** `named` has the fields that name a key in an answer. */
-  openKey(named) {
-    if (this.bucket.sorted) this.items(named, false);
-    else this.read(named);
+  /** `keyFields` has `key` or `key_base64`, as in a response. */
+  openKey(keyFields) {
+    if (this.bucket.sorted) this.items(keyFields, false);
+    else this.read(keyFields);
     $(this.bucket.sorted ? "items" : "value").scrollIntoView({ block: "nearest" });
   }
 
-  items(named, reverse) {
+  items(keyFields, reverse) {
     this.empty("value");
-    const turn = button("quiet", () => this.items(named, !reverse), reverse ? "First on top" : "Last on top");
-    const head = el("div", { class: "verdict" }, el("h3", {}, "Items of ", name(named, "key")), turn);
+    const label = reverse ? "First on top" : "Last on top";
+    const toggle = button("quiet", () => this.items(keyFields, !reverse), label);
+    const head = el("div", { class: "verdict" }, el("h3", {}, "Items of ", name(keyFields, "key")), toggle);
     const url = `items/${this.path}`;
     this.paged(pane("items", head), "The collection is empty.", async (cursor) => {
       const query = `reverse=${reverse}&limit=${ITEMS_PAGE}&cursor=${cursor}`;
-      const page = await this.view.ask(`${url}?key=${percent(field(named, "key"))}&${query}`);
+      const key = percentEncode(fieldBytes(keyFields, "key"));
+      const page = await this.view.fetchJson(`${url}?key=${key}&${query}`);
       const row = ({ sort, sort_base64, conflicts, siblings: { length } }) => {
-        const item = { ...named, sort, sort_base64 };
+        const item = { ...keyFields, sort, sort_base64 };
         const warning = length > 1 ? plural(length, "sibling") : conflicts && "conflicts";
         const many = warning ? el("span", { class: "pill warn" }, warning) : null;
         return choice(() => this.read(item), name(item, "sort"), many);
@@ -140,21 +142,21 @@ export class Keys {
     });
   }
 
-  async read(named) {
+  async read(keyFields) {
     const { name: bucket, sorted } = this.bucket;
-    const [key, sort] = [field(named, "key"), field(named, "sort")];
+    const [key, sort] = [fieldBytes(keyFields, "key"), fieldBytes(keyFields, "sort")];
     const where = button("quiet", () => this.view.explain(bucket, key, sort), "Where is it?");
-    const title = el("h3", {}, name(named, sorted ? "sort" : "key"));
+    const title = el("h3", {}, name(keyFields, sorted ? "sort" : "key"));
     const waiting = note("Reading …");
     const inner = pane("value", el("div", { class: "verdict" }, title, where), waiting);
     try {
-      // A batch answers 200 also for siblings and for a missing key.
+      // Use a batch, because it returns status 200 even for siblings or a missing key.
       const get = { op: "get", bucket, key_base64: base64(key) };
       if (sort.length) get.sort_base64 = base64(sort);
-      const [got] = (await this.view.ask("kv/_batch", { operations: [get] }, keepDigits)).results;
+      const [got] = (await this.view.fetchJson("kv/_batch", { operations: [get] }, keepDigits)).results;
       waiting.replaceWith(...(got.error ? [note(got.error.message, "bad")] : values(got)));
     } catch (error) {
-      waiting.replaceWith(note(this.view.reason(error), "bad"));
+      waiting.replaceWith(note(this.view.describeError(error), "bad"));
     }
     inner.scrollIntoView({ block: "nearest" });
   }

@@ -9,21 +9,21 @@ const dots = (replica) =>
     .sort()
     .join(" ");
 
-function verdict(found) {
-  const answered = found.replicas.filter(
+function compareReplicas(located) {
+  const responded = located.replicas.filter(
     ({ state }) => !["down", "silent", "unreadable", "suspect"].includes(state),
   );
-  const missing = found.replicas.length - answered.length;
-  const silent = missing ? ` ${plural(missing, "replica")} did not respond.` : "";
-  if (!answered.length) return ["bad", "No replica responded."];
-  const kinds = new Set(answered.map(dots));
+  const missing = located.replicas.length - responded.length;
+  const missingNote = missing ? ` ${plural(missing, "replica")} did not respond.` : "";
+  if (!responded.length) return ["bad", "No replica responded."];
+  const kinds = new Set(responded.map(dots));
   if (1 < kinds.size) {
     return [
       "warn",
-      `The replicas differ; read repair or anti-entropy will reconcile them.${silent}`,
+      `The replicas differ; read repair or anti-entropy will reconcile them.${missingNote}`,
     ];
   }
-  const versions = answered[0].versions;
+  const versions = responded[0].versions;
   const live = versions.filter(({ tombstone }) => !tombstone).length;
   const what = !versions.length
     ? `No replica ${missing ? "that responded " : ""}has this key.`
@@ -32,7 +32,7 @@ function verdict(found) {
       : live === 1
         ? `All responding replicas hold the same version.`
         : `${live} siblings, written concurrently; the next write with a context replaces them.`;
-  return [missing ? "warn" : 1 < live ? "warn" : "good", what + silent];
+  return [missing ? "warn" : 1 < live ? "warn" : "good", what + missingNote];
 }
 
 /** Shortens the id of an actor; its first characters suffice to distinguish actors. */
@@ -50,8 +50,8 @@ function version({ dot, written_at, tombstone }) {
   );
 }
 
-export function path(found, view) {
-  const replicas = found.replicas.map((replica, at) =>
+export function drawKeyLocation(located, view) {
+  const replicas = located.replicas.map((replica, at) =>
     el(
       "li",
       { class: `stop ${view.colour(replica.node)}` },
@@ -64,31 +64,31 @@ export function path(found, view) {
       el("ul", { class: "versions" }, ...replica.versions.map(version)),
     ),
   );
-  const [how, text] = verdict(found);
+  const [severity, text] = compareReplicas(located);
   const step = (what, ...value) =>
     el("li", { class: "step" }, el("span", { class: "muted" }, what), el("code", {}, ...value));
   const clear = el("button", { type: "button", class: "quiet" }, "Clear");
   clear.addEventListener("click", () => view.clear());
-  const fallbacks = found.fallbacks.length
+  const fallbacks = located.fallbacks.length
     ? el(
         "p",
         { class: "muted small" },
         "Fallbacks: ",
-        ...found.fallbacks.flatMap((node) => [
+        ...located.fallbacks.flatMap((node) => [
           el("span", { class: `who ${view.colour(node)}` }, el("i", { class: "chip" }), node),
           " ",
         ]),
       )
     : null;
   $("path").replaceChildren(
-    el("div", { class: "verdict" }, el("p", { class: how }, text), clear),
+    el("div", { class: "verdict" }, el("p", { class: severity }, text), clear),
     el(
       "ol",
       { class: "route" },
-      step("key", `${found.bucket}/`, name(found, "key")),
-      found.sort || found.sort_base64 ? step("item", name(found, "sort")) : null,
-      step("token", found.token),
-      step("partition", `${found.partition} of ${view.ring.partitions.length}`),
+      step("key", `${located.bucket}/`, name(located, "key")),
+      located.sort || located.sort_base64 ? step("item", name(located, "sort")) : null,
+      step("token", located.token),
+      step("partition", `${located.partition} of ${view.ring.partitions.length}`),
     ),
     el("ol", { class: "stops" }, ...replicas),
     fallbacks ?? "",

@@ -1,11 +1,11 @@
-// Data that is not in place yet: hints, replicas that differ, siblings.
+// The state of replication: pending hints, divergent replicas, and siblings.
 
-import { $, age, bar, bytes, count, el, isCrowd, plural, show, table } from "./element.js";
+import { $, age, bar, bytes, count, el, isLargeCluster, plural, render, table } from "./element.js";
 import { total } from "./load.js";
 
 const empty = (text) => el("p", { class: "empty" }, text);
 
-/** The most rows that replace a matrix in a large cluster. */
+/** A large cluster gets a list of up to this many rows instead of a matrix. */
 const ROWS_MAX = 8;
 
 /** A table of the first rows, which says how many others there are. */
@@ -16,10 +16,10 @@ function firstRows(heads, rows) {
   return table(heads, shown.map((cells) => el("tr", {}, ...cells.map((cell) => el("td", {}, cell)))));
 }
 
-/** The owners that wait for the most hints. `kept` has each holder with its counts by owner. */
-function hintsByOwner(kept) {
+/** Lists the owners with the most pending hints. `hintCounts` has [holder, counts by owner] pairs. */
+function hintsByOwner(hintCounts) {
   const owners = new Map();
-  for (const [owner, number] of kept.flatMap(([, counts]) => Object.entries(counts))) {
+  for (const [owner, number] of hintCounts.flatMap(([, counts]) => Object.entries(counts))) {
     const [sum, holders] = owners.get(owner) ?? [0, 0];
     owners.set(owner, [sum + number, holders + 1]);
   }
@@ -30,10 +30,10 @@ function hintsByOwner(kept) {
 
 /** The pairs that are not known to be equal; those that differ come first. */
 function unequalPairs(rows) {
-  const having = (tone) => [...rows].filter(([, [how]]) => how === tone);
-  const cells = ([pair, [how, text, title]]) => [
+  const having = (tone) => [...rows].filter(([, [severity]]) => severity === tone);
+  const cells = ([pair, [severity, text, title]]) => [
     pair.replace(" ", " and "),
-    el("span", { class: how, title }, text),
+    el("span", { class: severity, title }, text),
   ];
   return firstRows(["pair", "last agreed"], [...having("bad"), ...having("warn")].map(cells));
 }
@@ -55,9 +55,9 @@ function matrix(view, corner, cell) {
       {},
       el("th", { scope: "row", class: view.colour(row) }, el("i", { class: "chip" }), row),
       ...names.map((column) => {
-        const [how, text, title] =
+        const [severity, text, title] =
           row === column ? ["self", ""] : (cell(row, column) ?? ["none", "·"]);
-        return el("td", { class: how, title }, text);
+        return el("td", { class: severity, title }, text);
       }),
     ),
   );
@@ -68,19 +68,19 @@ function matrix(view, corner, cell) {
   );
 }
 
-/** Hints: a row for each node that keeps some, a column for each owner. */
-export function hints(view) {
+/** Draws the pending hints: a row for each holder, and a column for each owner. */
+export function drawHints(view) {
   const rows = view.status.nodes.filter(({ hints_held }) => hints_held);
-  const kept = rows.map(({ name, hints_for }) => [name, hints_for ?? {}]);
-  const held = new Map(kept);
+  const hintCounts = rows.map(({ name, hints_for }) => [name, hints_for ?? {}]);
+  const byHolder = new Map(hintCounts);
   const none = view.status.nodes.some(({ version }) => version === "")
     ? "No hints on the nodes that responded."
     : "No hints are waiting for delivery.";
-  show($("hints"), [kept, view.order, none], () => {
-    if (!kept.length) return empty(none);
-    if (isCrowd(view)) return hintsByOwner(kept);
+  render($("hints"), [hintCounts, view.order, none], () => {
+    if (!hintCounts.length) return empty(none);
+    if (isLargeCluster(view)) return hintsByOwner(hintCounts);
     return matrix(view, "hints, by holder and owner", (holder, owner) => {
-      const number = held.get(holder)?.[owner];
+      const number = byHolder.get(holder)?.[owner];
       return number
         ? ["warn", count(number), `${holder} holds ${plural(number, "write")} for ${owner}`]
         : undefined;
@@ -88,8 +88,8 @@ export function hints(view) {
   });
 }
 
-/** When each pair of replicas last agreed. Unknown for nodes that are down. */
-export function sync(view, report) {
+/** Draws when each pair of replicas was last in sync. Unknown for nodes that are down. */
+export function drawSync(view, report) {
   const pairs = new Map();
   for (const pair of report.pairs) {
     const key = [pair.node, pair.peer].sort().join(" ");
@@ -105,11 +105,11 @@ export function sync(view, report) {
   }
   const rows = new Map([...pairs].map(([key, pair]) => [key, describe(view, pair)]));
   const { converged, reasons } = report;
-  const number = (how) => [...rows.values()].filter((row) => row[0] === how).length;
+  const number = (severity) => [...rows.values()].filter((row) => row[0] === severity).length;
   const [differ, unknown] = [number("bad"), number("warn")];
   const moved = report.pairs.reduce((sum, pair) => sum + pair.moved_keys, 0);
   const cost = report.pairs.reduce((sum, pair) => sum + pair.moved_bytes, 0);
-  show($("sync"), [[...rows], converged, reasons, view.order, moved, bytes(cost)], () => {
+  render($("sync"), [[...rows], converged, reasons, view.order, moved, bytes(cost)], () => {
     if (!pairs.size) return empty("A single node has no replicas to compare.");
     const text = converged
       ? "All replicas are in sync."
@@ -120,7 +120,7 @@ export function sync(view, report) {
           : `Unknown: ${reasons[0] ?? "some nodes did not respond"}.`;
     return [
       el("p", { class: converged ? "good" : "warn" }, text),
-      isCrowd(view)
+      isLargeCluster(view)
         ? unequalPairs(rows)
         : matrix(view, "pairs of replicas", (row, column) => rows.get([row, column].sort().join(" "))),
       el(
@@ -133,30 +133,30 @@ export function sync(view, report) {
 }
 
 function describe(view, pair) {
-  const agreed = pair.agreed_ms_ago === null ? "never" : short(pair.agreed_ms_ago / 1000);
-  const away = [pair.node, pair.peer].filter((node) => view.stateOf(node) === "down");
-  const state = away.length
-    ? `unknown, because ${away.join(" and ")} is down`
+  const agreed = pair.agreed_ms_ago === null ? "never" : shortAge(pair.agreed_ms_ago / 1000);
+  const downNodes = [pair.node, pair.peer].filter((node) => view.stateOf(node) === "down");
+  const state = downNodes.length
+    ? `unknown, because ${downNodes.join(" and ")} is down`
     : pair.equal
       ? "equal"
       : "different";
   const behind = pair.behind_keys ? `; ${plural(pair.behind_keys, "key")} behind` : "";
-  const trouble = pair.trouble ? `; ${pair.trouble}` : "";
-  const title = `${pair.node} and ${pair.peer}: ${state}; last in sync ${agreed}${behind}${trouble}`;
-  const [how, sign] = away.length ? ["warn", "?"] : pair.equal ? ["good", "="] : ["bad", "≠"];
-  return [how, `${sign} ${agreed}`, title];
+  const lastError = pair.trouble ? `; ${pair.trouble}` : "";
+  const title = `${pair.node} and ${pair.peer}: ${state}; last in sync ${agreed}${behind}${lastError}`;
+  const [severity, sign] = downNodes.length ? ["warn", "?"] : pair.equal ? ["good", "="] : ["bad", "≠"];
+  return [severity, `${sign} ${agreed}`, title];
 }
 
 /** An age that fits into a cell, rounded so that it does not change with every query. */
-function short(seconds) {
+function shortAge(seconds) {
   if (seconds < 5) return "now";
   return seconds < 60
     ? `${Math.floor(seconds / 5) * 5} s`
     : age(seconds).split(" ").slice(0, 2).join(" ");
 }
 
-/** How many values reads have returned. */
-export function siblings(samples) {
+/** Draws a histogram of the number of siblings that reads have returned. */
+export function drawSiblings(samples) {
   const all = total(samples, "quorate_siblings_returned_count");
   const bars = [];
   let below = 0;
@@ -172,7 +172,7 @@ export function siblings(samples) {
     from = most + 1;
   }
   const repairs = total(samples, "quorate_read_repairs_total");
-  show($("siblings"), [bars, repairs], () =>
+  render($("siblings"), [bars, repairs], () =>
     all
       ? [
           el(

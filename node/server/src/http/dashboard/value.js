@@ -1,5 +1,5 @@
-// Keys and values for display. They are bytes from anybody: nothing in them becomes markup, and characters
-// that are invisible, or change the direction of text, are shown as escapes.
+// Renders keys and values, which are untrusted bytes. They never become markup, and invisible or
+// bidirectional control characters are shown as escapes.
 
 import { bytes, count, el } from "./element.js";
 
@@ -7,42 +7,42 @@ import { bytes, count, el } from "./element.js";
 const TEXT_MAX = 16000;
 const DUMP_MAX = 1024;
 const DUMP_ROW = 8;
-/** The characters that are escaped in a name, and those in a value, which keeps its lines and tabs. */
-const ODD_IN_NAME = /([\p{C}\p{Zl}\p{Zp}\p{Default_Ignorable_Code_Point}]+)/u;
-const ODD_IN_VALUE = /((?:(?![\n\t])[\p{C}\p{Zl}\p{Zp}\p{Default_Ignorable_Code_Point}])+)/u;
+/** The characters to escape in names, and in values, where newlines and tabs are kept. */
+const ESCAPED_IN_NAME = /([\p{C}\p{Zl}\p{Zp}\p{Default_Ignorable_Code_Point}]+)/u;
+const ESCAPED_IN_VALUE = /((?:(?![\n\t])[\p{C}\p{Zl}\p{Zp}\p{Default_Ignorable_Code_Point}])+)/u;
 
 const hex = (number, width = 2) => number.toString(16).padStart(width, "0");
 export const utf8 = (text) => new TextEncoder().encode(text);
 export const base64 = (data) => btoa(String.fromCharCode(...data));
-export const percent = (data) => Array.from(data, (byte) => `%${hex(byte)}`).join("");
+export const percentEncode = (data) => Array.from(data, (byte) => `%${hex(byte)}`).join("");
 
-/** The bytes of a field of an answer, which comes as `name` or as `name_base64`. Empty if it is absent. */
-export function field(json, name) {
+/** Returns the bytes of the response field `name` or `name_base64`. Empty if both are absent. */
+export function fieldBytes(json, name) {
   const coded = json[`${name}_base64`];
   if (coded === undefined) return utf8(json[name] ?? "");
   return Uint8Array.from(atob(coded), (letter) => letter.charCodeAt(0));
 }
 
-/** Splits text at what `odd` matches, and marks those parts, with each character written by `escape`. */
-function marked(text, odd, escape) {
+/** Splits text at the matches of `pattern`, and highlights each match with its characters escaped. */
+function escaped(text, pattern, escape) {
   const mark = (part) => el("span", { class: "escape" }, Array.from(part, escape).join(""));
-  return text.split(odd).map((part, at) => (at % 2 ? mark(part) : part));
+  return text.split(pattern).map((part, at) => (at % 2 ? mark(part) : part));
 }
 
 const codePoint = (letter) => `\\u{${letter.codePointAt(0).toString(16)}}`;
 
-/** The field `key` or `sort` of an answer. */
+/** Renders a name from a response, such as its `key` or `sort` field. */
 export function name(json, which) {
   const coded = json[`${which}_base64`];
   if (coded === undefined && !json[which]) return el("span", { class: "escape" }, "empty");
   const parts =
     coded === undefined
-      ? marked(json[which], ODD_IN_NAME, codePoint)
-      : marked(atob(coded), /([^ -~]+)/, (byte) => `\\x${hex(byte.charCodeAt(0))}`);
+      ? escaped(json[which], ESCAPED_IN_NAME, codePoint)
+      : escaped(atob(coded), /([^ -~]+)/, (byte) => `\\x${hex(byte.charCodeAt(0))}`);
   return el("bdi", { class: "bytes", dir: "ltr" }, ...parts);
 }
 
-function dump(data) {
+function hexDump(data) {
   const rows = [];
   for (let at = 0; at < Math.min(data.length, DUMP_MAX); at += DUMP_ROW) {
     const row = [...data.subarray(at, at + DUMP_ROW)];
@@ -53,15 +53,17 @@ function dump(data) {
   return rows.join("\n");
 }
 
-/** One value with its facts: as text, or in hexadecimal if it is not UTF-8 or contains a zero byte. */
+/** Renders a value and its metadata. Uses hexadecimal if the value is not UTF-8 or has a zero byte. */
 export function sibling(version) {
-  const data = field(version, "value");
+  const data = fieldBytes(version, "value");
   const isText = version.value !== undefined && !version.value.includes("\0");
-  const content = isText ? marked(version.value.slice(0, TEXT_MAX), ODD_IN_VALUE, codePoint) : [dump(data)];
+  const content = isText
+    ? escaped(version.value.slice(0, TEXT_MAX), ESCAPED_IN_VALUE, codePoint)
+    : [hexDump(data)];
   const isCut = isText ? version.value.length > TEXT_MAX : data.length > DUMP_MAX;
   const shown = isText ? `${count(TEXT_MAX)} characters` : bytes(DUMP_MAX);
   const when = (time) => new Date(time).toLocaleString();
-  const facts = [
+  const metadata = [
     `${bytes(data.length)}${isText ? "" : ", binary"}`,
     version.content_type,
     `written ${when(version.written_at)}`,
@@ -70,13 +72,13 @@ export function sibling(version) {
   return el(
     "li",
     { class: "sibling" },
-    el("p", { class: "sub" }, ...marked(facts.filter(Boolean).join(" · "), ODD_IN_NAME, codePoint)),
+    el("p", { class: "sub" }, ...escaped(metadata.filter(Boolean).join(" · "), ESCAPED_IN_NAME, codePoint)),
     data.length ? el("pre", { class: isText ? "" : "dump", tabindex: "0" }, ...content) : null,
     isCut ? el("p", { class: "warn small" }, `Only the first ${shown} are shown.`) : null,
   );
 }
 
-/** A reviver for `JSON.parse`. A number that JavaScript would change stays as it was written. */
+/** A reviver for `JSON.parse` that keeps the source text of numbers that JavaScript would alter. */
 export function keepDigits(_, value, { source } = {}) {
   return typeof value === "number" && source && source !== String(value) ? JSON.rawJSON(source) : value;
 }
@@ -89,7 +91,7 @@ export function conflict([pointer, values]) {
     "li",
     { class: "sibling" },
     el("p", { class: "sub" }, name({ pointer }, "pointer")),
-    el("pre", { tabindex: "0" }, ...marked(text.slice(0, TEXT_MAX), ODD_IN_VALUE, codePoint)),
+    el("pre", { tabindex: "0" }, ...escaped(text.slice(0, TEXT_MAX), ESCAPED_IN_VALUE, codePoint)),
     text.length > TEXT_MAX ? el("p", { class: "warn small" }, cut) : null,
   );
 }

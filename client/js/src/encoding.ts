@@ -1,53 +1,53 @@
-// The two forms in which operations travel: one in its own request, or many in `/kv/_batch`.
+// Encodes operations as HTTP requests: one per request, or many in a `/kv/_batch` request.
 
 import { bytes, toBase64 } from "./bytes.js";
-import type { Answer, Call, Operation } from "./operation.js";
-import { type Failure, failureOf, refusal } from "./retry.js";
+import type { NodeResponse, Call, Operation } from "./operation.js";
+import { type Failure, classifyError, classifyReply } from "./retry.js";
 import type { HttpRequest, Reply } from "./transport.js";
 import type { Bytes } from "./types.js";
-import { duration, parse, searchOf } from "./wire.js";
+import { duration, parse, queryString } from "./wire.js";
 
-export interface Encoded {
+export interface EncodedRequest {
   request: HttpRequest;
   /** Returns a result for each operation. */
-  decode(reply: Reply): (Answer | Failure)[];
+  decode(reply: Reply): (NodeResponse | Failure)[];
 }
 
-/** A batch must be answered within one attempt's time, also by a busy node. */
+/** Small enough for a busy node to finish a batch within one attempt's timeout. */
 const BATCH_OPERATIONS = 128;
-/** Half of what nginx takes by default. */
+/** Half of nginx's default limit on a request body. */
 const BATCH_BYTES = 512 << 10;
-/** More than the names, numbers and the id of one operation take in JSON. */
+/** An upper bound on the JSON size of one operation's field names, numbers and id. */
 const OVERHEAD_BYTES = 400;
 
-/** Splits calls into batches. A large value ends up alone, and so travels without base64. */
-export function chunks(calls: Call[]): Call[][] {
-  const all: Call[][] = [];
-  let chunk: Call[] = [];
-  let room = 0;
+/** Splits calls into batches. A large value gets its own request, which avoids base64. */
+export function splitBatches(calls: Call[]): Call[][] {
+  const batches: Call[][] = [];
+  let batch: Call[] = [];
+  let freeBytes = 0;
   for (const call of calls) {
     const parts = [call.body, call.query?.key, call.query?.sort, ...Object.values(call.headers ?? {})];
     const size = (parts as Bytes[]).reduce(
       (sum, part) => sum + ((part?.length ?? 0) * 4) / 3,
       OVERHEAD_BYTES,
     );
-    if (size > room || chunk.length === BATCH_OPERATIONS) {
-      chunk = [];
-      all.push(chunk);
-      room = BATCH_BYTES;
+    if (size > freeBytes || batch.length === BATCH_OPERATIONS) {
+      batch = [];
+      batches.push(batch);
+      freeBytes = BATCH_BYTES;
     }
-    chunk.push(call);
-    room -= size;
+    batch.push(call);
+    freeBytes -= size;
   }
-  return all;
+  return batches;
 }
 
-export function single({ call, opId, ttl, retryMark }: Operation, timeout: number): Encoded {
-  const search = searchOf({
+export function encodeSingle({ call, opId, ttl, retryFlag }: Operation, timeout: number): EncodedRequest {
+  const search = queryString({
     ...call.query,
     ttl: duration(ttl) ?? call.query?.ttl,
     timeout: call.path.startsWith("/v1/") ? undefined : duration(timeout),
-    retry: retryMark,
+    retry: retryFlag,
   });
   const headers: Record<string, string> = {};
   for (const [name, value] of Object.entries({ ...call.headers, "x-quorate-op-id": opId })) {
@@ -56,33 +56,34 @@ export function single({ call, opId, ttl, retryMark }: Operation, timeout: numbe
   const decode = (reply: Reply) => {
     const { status, text, header } = reply;
     const json = parse(text);
-    if (!isAnswer(call, status, json)) return [refusal(reply)];
-    // A proxy that compresses an answer marks its tag as weak.
+    if (!isExpectedResponse(call, status, json)) return [classifyReply(reply)];
+    // Strip the weak marker that a proxy adds to the ETag when it compresses a response.
     const etag = header("etag")?.replace(/^W\//, "");
     return [{ json, text, etag, resent: header("x-quorate-resent") !== undefined }];
   };
   return { request: { method: call.method, url: call.path + search, headers, body: call.body }, decode };
 }
 
-export function batch(operations: Operation[], timeout: number): Encoded {
+export function encodeBatch(operations: Operation[], timeout: number): EncodedRequest {
   const body = bytes(JSON.stringify({ timeout: duration(timeout), operations: operations.map(batchJson) }));
   const decode = (reply: Reply) => {
     const results = parse(reply.text)?.results;
     if (reply.status !== 200 || results?.length !== operations.length) {
-      return new Array<Failure>(operations.length).fill(refusal(reply));
+      return new Array<Failure>(operations.length).fill(classifyReply(reply));
     }
     return operations.map(({ call }, at) => {
       const json = results[at];
-      if (isAnswer(call, json?.status, json)) return { json, text: "", resent: json.resent === true };
-      return failureOf(json?.error) ?? refusal(reply);
+      if (isExpectedResponse(call, json?.status, json))
+        return { json, text: "", resent: json.resent === true };
+      return classifyError(json?.error) ?? classifyReply(reply);
     });
   };
   const headers = { "content-type": "application/json" };
   return { request: { method: "POST", url: "/kv/_batch", headers, body }, decode };
 }
 
-/** Translates the single request, so that both forms mean the same. */
-function batchJson({ call, opId, retryMark }: Operation): object {
+/** Derives a batch entry from the single request, so that both encodings are equivalent. */
+function batchJson({ call, opId, retryFlag }: Operation): object {
   const { method, path, query: { key, sort, ...parameters } = {}, headers = {}, body } = call;
   return {
     ...parameters,
@@ -96,12 +97,12 @@ function batchJson({ call, opId, retryMark }: Operation): object {
     if_match: headers["if-match"]?.slice(1, -1),
     if_absent: headers["if-none-match"] && true,
     op_id: opId,
-    retry: retryMark,
+    retry: retryFlag,
   };
 }
 
-function isAnswer(call: Call, status: number, json: Record<string, unknown> | undefined): boolean {
+function isExpectedResponse(call: Call, status: number, json: Record<string, unknown> | undefined): boolean {
   if (call.expect === undefined) return status === 204;
-  if (status === 304) return call.waits !== undefined;
+  if (status === 304) return call.waitMs !== undefined;
   return (status <= 300 || (status === 404 && json?.found === false)) && json?.[call.expect] !== undefined;
 }

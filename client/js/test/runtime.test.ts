@@ -1,4 +1,4 @@
-// Bursts, aborts, a blocked event loop, and the places where the library runs. Nothing may be left behind.
+// Bursts, aborts, a blocked event loop, worker threads and child processes. No resource may leak.
 
 import assert from "node:assert/strict";
 import { execFile } from "node:child_process";
@@ -30,7 +30,7 @@ function event<T = void>() {
   return { fired: new Promise<T>((resolve) => (fire = resolve)), fire };
 }
 
-describe("a client in its host", { timeout: 900_000 }, () => {
+describe("JavaScript runtime", { timeout: 900_000 }, () => {
   const cluster = new Cluster();
   let db: Client;
   before(async () => {
@@ -42,7 +42,7 @@ describe("a client in its host", { timeout: 900_000 }, () => {
   const connect = () =>
     `new Client(${JSON.stringify(cluster.urls)}, { token: "${cluster.token.trim()}", timeout: 60000 })`;
 
-  it("sends 10,000 calls over 32 connections, with one listener on their signal", async (t) => {
+  it("10,000 calls share 32 connections and one abort listener", async (t) => {
     const { server, url } = await serve(t, ({ url }, response) => {
       const value = /key=(\d+)/.exec(url!)?.[1];
       response.end(JSON.stringify({ found: true, siblings: [{ value }] }));
@@ -57,7 +57,7 @@ describe("a client in its host", { timeout: 900_000 }, () => {
     assert.deepEqual([connections, getEventListeners(signal, "abort").length], [32, 0]);
   });
 
-  it("splits many keys into requests that nginx would take", async () => {
+  it("batches stay below nginx's body size limit", async () => {
     const behind = cluster.client(cluster.urls, {
       fetch: async (url, init) =>
         (init.body as Buffer)?.length > 1 << 20 ? new Response("", { status: 413 }) : fetch(url, init),
@@ -72,7 +72,7 @@ describe("a client in its host", { timeout: 900_000 }, () => {
     );
   });
 
-  it("splits a batch that times out", async (t) => {
+  it("batch is split after a timeout", async (t) => {
     const { url } = await serve(t, async (request, response) => {
       const { operations = [] } = JSON.parse((await text(request)) || "{}");
       if (operations.length > 2) return;
@@ -90,7 +90,7 @@ describe("a client in its host", { timeout: 900_000 }, () => {
     );
   });
 
-  it("bounds its retries on a failing node, and honours Retry-After", async (t) => {
+  it("retries respect the retry budget and Retry-After", async (t) => {
     let attempts = 0;
     let code = "unavailable";
     const { url } = await serve(t, ({ url }, response) => {
@@ -108,7 +108,7 @@ describe("a client in its host", { timeout: 900_000 }, () => {
     assert.equal(attempts, 1);
   });
 
-  it("frees the place and the socket of an aborted call, and releases a lock past a full pool", async (t) => {
+  it("abort frees its permit and socket, and lock release bypasses a full pool", async (t) => {
     const arrived = event();
     const closed = event();
     let holdsNext = false;
@@ -135,7 +135,7 @@ describe("a client in its host", { timeout: 900_000 }, () => {
     assert.deepEqual(texts(await narrow.get("strong", "queued")), []);
   });
 
-  it("gives a lock back after an abort in its acquisition, and when it is closed", async (t) => {
+  it("lock is released after an aborted acquisition and on close", async (t) => {
     const controller = new AbortController();
     const { signal } = controller;
     const { urls } = await proxies(t, cluster.urls, ({ opId }) => {
@@ -154,7 +154,7 @@ describe("a client in its host", { timeout: 900_000 }, () => {
     for (const key of ["aborted", "closed"]) assert.deepEqual(texts(await db.get("strong", key)), []);
   });
 
-  it("loses a lock to a blocked event loop at once, but no call", async (t) => {
+  it("blocked event loop loses the lock but fails no call", async (t) => {
     const lock = await db.lock("strong", "blocked", { lease: 4_000 });
     const { signal } = lock;
     let seen: boolean[] = [];
@@ -172,7 +172,7 @@ describe("a client in its host", { timeout: 900_000 }, () => {
     await assert.rejects(lock.release(), LockLostError);
   });
 
-  it("does not count the time in which its caller starts more calls", async (t) => {
+  it("timeout excludes time spent starting other calls", async (t) => {
     const { url } = await serve(t, (_, response) => response.end(MISSING));
     const client = cluster.client([url], { timeout: 3_500, maxConnections: 1 });
     const calls = times(50, () => {
@@ -183,7 +183,7 @@ describe("a client in its host", { timeout: 900_000 }, () => {
     assert.equal(first?.status, "fulfilled");
   });
 
-  it("sends no write on a socket that was closed while the loop was blocked", async (t) => {
+  it("write avoids a socket closed while the event loop was blocked", async (t) => {
     const { server, url } = await serve(t, ({ method }, response) => {
       response.writeHead(method === "GET" ? 200 : 403, { "x-quorate-time": Date.now() }).end(MISSING);
     });
@@ -191,29 +191,29 @@ describe("a client in its host", { timeout: 900_000 }, () => {
     const client = cluster.client([url]);
     await client.get("b", "k");
     const [socket] = await connected;
-    // So a node closes an idle connection.
+    // Close the idle connection the way a node does.
     socket.write("HTTP/1.1 503 Service Unavailable\r\nconnection: close\r\ncontent-length: 0\r\n\r\n");
     socket.destroy();
     block(200);
     await assert.rejects(client.put("b", "k", "v"), { applied: "no", message: /403/ });
   });
 
-  it("sends no call to a discovered address that does not answer as a node", async (t) => {
-    const asked = new Set();
+  it("discovered address gets no calls after a failed probe", async (t) => {
+    const requestedPaths = new Set();
     const outsider = await serve(t, ({ url }, response) => {
-      asked.add(url);
+      requestedPaths.add(url);
       response.writeHead(401).end('{"error":{"code":"denied"}}');
     });
     const nodes = [{ site: "eu", http: new URL(outsider.url).host }];
     const { url } = await serve(t, ({ url }, response) => {
       if (url === "/v1/nodes") response.setHeader("x-quorate-site", "eu").end(JSON.stringify({ nodes }));
-      else response.writeHead(asked.size > 0 ? 404 : 502).end(MISSING);
+      else response.writeHead(requestedPaths.size > 0 ? 404 : 502).end(MISSING);
     });
     await cluster.client([url], { discover: true }).get("b", "k");
-    assert.deepEqual([...asked], ["/v1/nodes"]);
+    assert.deepEqual([...requestedPaths], ["/v1/nodes"]);
   });
 
-  it("refuses surplus, misplaced and undefined arguments, and sends nothing", async (t) => {
+  it("invalid arguments are rejected before sending", async (t) => {
     const fetch = t.mock.fn(async () => new Response("", { status: 403 }));
     const untyped: any = cluster.client(cluster.urls, { fetch });
     const key = ["b", "k"];
@@ -236,33 +236,33 @@ describe("a client in its host", { timeout: 900_000 }, () => {
       new Set(["constructor", "close", ...methods.map(({ name }) => name)]),
       new Set(Object.getOwnPropertyNames(Client.prototype)),
     );
-    const refused = (name: string, ...given: unknown[]) => {
+    const assertInvalid = (name: string, ...given: unknown[]) => {
       const call = async () => (await untyped[name](...given))?.next?.();
       return assert.rejects(call, InvalidError, `${name} ${JSON.stringify(given)}`);
     };
     const narrowing = ["sort", "ifMatch", "ifVersion", "ifAbsent", "eq", "prefix", "from", "to", "ttl"];
     const options = [null, "text", 5, [], new Map(), { if_absent: true }, { timeout: "5" }, { signal: {} }];
     for (const { name, given } of methods) {
-      await refused(name, ...given, {}, {});
-      for (const wrong of options) await refused(name, ...given, wrong);
-      for (const option of narrowing) await refused(name, ...given, { [option]: undefined });
-      for (const at of given.keys()) await refused(name, ...[...given].fill(null, at, at + 1));
+      await assertInvalid(name, ...given, {}, {});
+      for (const wrong of options) await assertInvalid(name, ...given, wrong);
+      for (const option of narrowing) await assertInvalid(name, ...given, { [option]: undefined });
+      for (const at of given.keys()) await assertInvalid(name, ...[...given].fill(null, at, at + 1));
     }
-    await refused("delete", ...key, { context: undefined });
-    await refused("increment", ...key, undefined);
-    await refused("deleteMany", "b", "key");
-    await refused("putMany", "b", ["kv"]);
-    await refused("find", ...key, {});
-    await refused("items", ...key, { to: "" });
-    await refused("putBucket", "b", { mode: undefined });
-    await refused("dropIndex", "b", "..");
+    await assertInvalid("delete", ...key, { context: undefined });
+    await assertInvalid("increment", ...key, undefined);
+    await assertInvalid("deleteMany", "b", "key");
+    await assertInvalid("putMany", "b", ["kv"]);
+    await assertInvalid("find", ...key, {});
+    await assertInvalid("items", ...key, { to: "" });
+    await assertInvalid("putBucket", "b", { mode: undefined });
+    await assertInvalid("dropIndex", "b", "..");
     for (const given of [[], [cluster.urls], [cluster.urls, "token"], [[undefined], { token: "t" }]]) {
       assert.throws(() => Reflect.construct(Client, given), InvalidError);
     }
     assert.equal(fetch.mock.callCount(), 0);
   });
 
-  it("lets worker threads and the processes of a cluster end by themselves", async () => {
+  it("idle client lets worker threads and child processes exit", async () => {
     const file = fileURLToPath(new URL("worker.js", import.meta.url));
     await writeFile(
       file,

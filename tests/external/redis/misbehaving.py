@@ -1,8 +1,8 @@
-"""Clients that misbehave. Each must get an error by name, others are served, and the node keeps its memory.
+"""Misbehaving clients must get specific errors, while the node serves others within its memory budget.
 
-usage: rude.py WORD [--brief]      runs the trials that have the word in their name
+usage: misbehaving.py WORD [--brief]      runs the trials that have the word in their name
 
-The cluster has one node with the smallest `memory`, so that node bears everything.
+The cluster has one node with the smallest `memory`, so that node takes all the load.
 """
 
 import contextlib
@@ -19,15 +19,15 @@ from concurrent.futures import ThreadPoolExecutor
 import cluster
 
 BRIEF = "--brief" in sys.argv
-MEMORY = 512 << 20  # what `quorate dev` gives a node
-CONNECTIONS_MAX = 4096  # with that memory
+MEMORY = 512 << 20  # the memory budget of a `quorate dev` node
+CONNECTIONS_MAX = 4096  # the connection limit for that budget
 MIB = b"x" * (1 << 20)
 # Only something that hangs should reach this limit, also on a busy machine.
 TIMEOUT_SECONDS = 180
 
 
 class Error(str):
-    """An error that the node has answered."""
+    """An error reply from the node."""
 
 
 def encode(*words):
@@ -69,8 +69,8 @@ class Redis(contextlib.AbstractContextManager):
         return int(re.search(rf"^{name}:(\d+)", self("INFO").decode(), re.M)[1])
 
 
-def expect(found, wanted):
-    assert found == wanted, f"{found!r:.300} instead of {wanted!r:.300}"
+def expect(found, expected):
+    assert found == expected, f"{found!r:.300} instead of {expected!r:.300}"
 
 
 def expect_error(reply, pattern):
@@ -80,12 +80,12 @@ def expect_error(reply, pattern):
 def wait_until(condition):
     end = time.monotonic() + TIMEOUT_SECONDS
     while not condition():
-        assert time.monotonic() < end, "the awaited state does not come"
+        assert time.monotonic() < end, "timed out waiting for the condition"
         time.sleep(0.05)
 
 
-def together(count, work, polite):
-    """Runs `work(client, number)` on many connections, and returns the results. Meanwhile `polite` counts."""
+def in_parallel(count, work, normal):
+    """Returns `work(client, number)` for `count` parallel clients, checking that `normal` is still served."""
 
     def connected(number):
         with Redis() as client:
@@ -94,13 +94,13 @@ def together(count, work, polite):
     with ThreadPoolExecutor(count) as pool:
         jobs = [pool.submit(connected, number) for number in range(count)]
         while not all(job.done() for job in jobs):
-            before = int(polite("GET", "polite") or 0)
-            expect(polite("INCR", "polite"), before + 1)
+            before = int(normal("GET", "polite") or 0)
+            expect(normal("INCR", "polite"), before + 1)
             time.sleep(0.05)
         return [job.result() for job in jobs]
 
 
-def endless_and_greedy_scripts(polite):
+def runaway_scripts_abort_without_effect(normal):
     scripts = [
         "while true do end",
         "while true do pcall(function() while true do end end) end",
@@ -116,11 +116,11 @@ def endless_and_greedy_scripts(polite):
         expect_error(client("EVAL", script, 1, f"script{number}"), "nothing was applied")
         expect(client("GET", f"script{number}"), None)
 
-    together(3 * len(scripts), attack, polite)
+    in_parallel(3 * len(scripts), attack, normal)
 
 
-def slow_scripts_let_quick_ones_pass(polite):
-    # Lua cannot count the work of a comparison, so only the limit of time ends this script.
+def slow_scripts_do_not_starve_quick_scripts(normal):
+    # String comparisons are not metered, so only the time limit stops this script.
     slow = "local s = string.rep('x', 4e6) local a, b = s .. 'a', s .. 'b' while a < b do end"
     quick = "return redis.call('INCR', KEYS[1])"
     with contextlib.ExitStack() as stack:
@@ -128,31 +128,31 @@ def slow_scripts_let_quick_ones_pass(polite):
         for number, client in enumerate(clients):
             client.send("EVAL", slow, *([1, f"slow{number}"] if number % 2 else [0]))
         for count in range(1, 6):
-            expect(polite("EVAL", quick, 1, "quick"), count)
+            expect(normal("EVAL", quick, 1, "quick"), count)
         # If the scripts ran in the order of their arrival, all slow ones would have ended by now.
         ended, _, _ = select.select([client.socket for client in clients], [], [], 0)
         assert len(ended) < len(clients) - 4, f"quick scripts have waited for {len(ended)} slow ones"
         for client in clients:
             expect_error(client.read(), "limit of time")
     count = "for i = 1, 3e5 do end return redis.call('INCR', KEYS[1])"
-    expect(polite("EVAL", count, 1, "quick"), 6)
+    expect(normal("EVAL", count, 1, "quick"), 6)
 
 
-def subscriber_that_never_reads(polite):
-    with Redis() as deaf, Redis() as reader:
-        deaf("SUBSCRIBE", "flood"), reader("SUBSCRIBE", "flood")
+def stalled_subscriber_is_disconnected(normal):
+    with Redis() as stalled, Redis() as reader:
+        stalled("SUBSCRIBE", "flood"), reader("SUBSCRIBE", "flood")
         for _ in range(200):
-            receivers = polite("PUBLISH", "flood", MIB[:500_000])
+            receivers = normal("PUBLISH", "flood", MIB[:500_000])
             expect(reader.read(), [b"message", b"flood", MIB[:500_000]])
         expect(receivers, 1)
-        deaf.replies.read()  # ends, because the node has closed the connection
+        stalled.replies.read()  # ends, because the node has closed the connection
 
 
-def ten_thousand_blocked_clients(polite):
+def blocked_clients_are_served_up_to_connection_limit(normal):
     _, files = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files, files))
-    wait_until(lambda: polite.info("connected_clients") == 1)
-    expect(polite.info("maxclients"), CONNECTIONS_MAX)
+    wait_until(lambda: normal.info("connected_clients") == 1)
+    expect(normal.info("maxclients"), CONNECTIONS_MAX)
     with contextlib.ExitStack() as stack:
         clients = []
         for number in range(CONNECTIONS_MAX - 1):
@@ -162,23 +162,23 @@ def ten_thousand_blocked_clients(polite):
             with socket.create_connection((URL.hostname, URL.port), TIMEOUT_SECONDS) as extra:
                 extra.sendall(encode("AUTH", URL.password) + encode("BLPOP", "shared", 0))
                 expect(extra.recv(100), b"-ERR max number of clients reached\r\n")
-        expect(polite.info("rejected_connections"), 10_000 - len(clients))
-        wait_until(lambda: polite.info("blocked_clients") == len(clients))
-        # The node waits for a key 30 s at a time. Its clients must not notice that.
+        expect(normal.info("rejected_connections"), 10_000 - len(clients))
+        wait_until(lambda: normal.info("blocked_clients") == len(clients))
+        # The node renews its wait for a key every 30 s. Blocked clients must not notice that.
         time.sleep(35)
-        expect(polite.info("blocked_clients"), len(clients))
-        expect(polite("RPUSH", "own7", "mine"), 1)
+        expect(normal.info("blocked_clients"), len(clients))
+        expect(normal("RPUSH", "own7", "mine"), 1)
         expect(clients.pop(7).read(), [b"own7", b"mine"])
         stay, leave = clients[:200], clients[200:]
         for client in leave:
             client.__exit__()
-        wait_until(lambda: polite.info("blocked_clients") == len(stay))
-        expect(polite("RPUSH", "shared", *range(len(stay) + 1)), len(stay) + 1)
+        wait_until(lambda: normal.info("blocked_clients") == len(stay))
+        expect(normal("RPUSH", "shared", *range(len(stay) + 1)), len(stay) + 1)
         expect(sorted(int(client.read()[1]) for client in stay), list(range(len(stay))))
-        expect(polite("LLEN", "shared"), 1)
+        expect(normal("LLEN", "shared"), 1)
 
 
-def pipeline_larger_than_the_node_keeps(polite):
+def oversized_pipeline_is_rejected(normal):
     def flood(client, _):
         for _ in range(2000):
             client.socket.sendall(encode("INCR", "flooded") + encode("ECHO", MIB[:100_000]))
@@ -189,57 +189,57 @@ def pipeline_larger_than_the_node_keeps(polite):
         expect(client.replies.read(), b"")
         return sums
 
-    sums = sorted(sum(together(3, flood, polite), []))
-    expect(sums, list(range(1, int(polite("GET", "flooded")) + 1)))
+    sums = sorted(sum(in_parallel(3, flood, normal), []))
+    expect(sums, list(range(1, int(normal("GET", "flooded")) + 1)))
 
 
-def uploads_that_stall(polite):
+def stalled_uploads_are_disconnected(normal):
     with contextlib.ExitStack() as stack:
         clients = [stack.enter_context(Redis()) for _ in range(6)]
         for client in clients:
-            # Only bytes that have arrived count, and the node may refuse the last ones.
+            # Only received bytes count towards the memory limit, and the node may reject the last ones.
             with contextlib.suppress(ConnectionError):
                 client.socket.sendall(encode("SET", "stalled", MIB * 4)[:3_500_000])
-        # One of them must go, because the others wait for its memory.
+        # The node must disconnect one client, because the others are waiting for its memory.
         ended, _, _ = select.select([client.socket for client in clients], [], [], TIMEOUT_SECONDS)
-        expect(polite("SET", "large", MIB), "OK")
+        expect(normal("SET", "large", MIB), "OK")
         for client in clients:
             if client.socket in ended:
                 expect_error(client.read(), "TRYAGAIN.*stalled")
-    expect(polite("EXISTS", "stalled"), 0)
+    expect(normal("EXISTS", "stalled"), 0)
 
 
 def write_read_and_delete(client, keys):
-    """Sends one command for each step. If a busy machine needs too long, it follows the error's advice."""
+    """Sends one MSET, MGET and DEL. After a timeout, retries with half the keys, as the error advises."""
     pairs = [word for key in keys for word in (key, "v")]
     steps = (["MSET", *pairs], "OK"), (["MGET", *keys], [b"v"] * len(keys)), (["DEL", *keys], len(keys))
-    for words, wanted in steps:
+    for words, expected in steps:
         reply = client(*words)
         if isinstance(reply, Error) and "stopped after 60 s" in reply and len(keys) > 100:
             write_read_and_delete(client, keys[::2])
             write_read_and_delete(client, keys[1::2])
             return
-        expect(reply, wanted)
+        expect(reply, expected)
 
 
-def many_keys_in_one_command(polite):
-    write_read_and_delete(polite, range(20_000 if BRIEF else 100_000))
+def multi_key_command_succeeds_up_to_memory_limit(normal):
+    write_read_and_delete(normal, range(20_000 if BRIEF else 100_000))
     with Redis() as client:
         # The node closes the connection, perhaps before it has all of the command.
         with contextlib.suppress(ConnectionError):
             client.send("MSET", *(word for key in range(400_000) for word in (key, "v")))
         expect_error(client.read(), "too large for the node's memory")
-    expect(polite("EXISTS", 0), 0)
+    expect(normal("EXISTS", 0), 0)
 
 
-def many_keys_on_many_connections(polite):
+def concurrent_multi_key_commands_succeed(normal):
     def work(client, number):
         write_read_and_delete(client, [f"{number}.{key}" for key in range(500 if BRIEF else 2500)])
 
-    together(40, work, polite)
+    in_parallel(40, work, normal)
 
 
-def huge_commands_on_many_connections(polite):
+def concurrent_huge_commands_stay_within_memory(normal):
     command = encode("EXISTS", *["absent"] * 100_000)
 
     def work(client, _):
@@ -248,44 +248,44 @@ def huge_commands_on_many_connections(polite):
         if (reply := client.read()) != 0:
             expect_error(reply, "TRYAGAIN|stopped after 60 s")
 
-    together(40, work, polite)
+    in_parallel(40, work, normal)
 
 
-def huge_replies(polite):
+def oversized_replies_are_rejected(normal):
     keys = [f"large{number}" for number in range(40)]
     for key in keys:
-        expect(polite("SET", key, MIB), "OK")
-    expect(polite("MGET", *keys[:10]), [MIB] * 10)
-    expect_error(polite("MGET", *keys * 100), "reply would exceed")
-    polite("MULTI"), polite("APPEND", keys[0], "lost")
+        expect(normal("SET", key, MIB), "OK")
+    expect(normal("MGET", *keys[:10]), [MIB] * 10)
+    expect_error(normal("MGET", *keys * 100), "reply would exceed")
+    normal("MULTI"), normal("APPEND", keys[0], "lost")
     for _ in range(1000):
-        polite("GET", keys[0])
-    expect_error(polite("EXEC"), "nothing was applied")
-    expect(polite("STRLEN", keys[0]), len(MIB))
-    for reply in together(40, lambda client, _: client("MGET", *keys * 100), polite):
+        normal("GET", keys[0])
+    expect_error(normal("EXEC"), "nothing was applied")
+    expect(normal("STRLEN", keys[0]), len(MIB))
+    for reply in in_parallel(40, lambda client, _: client("MGET", *keys * 100), normal):
         expect_error(reply, "reply would exceed|answer_bytes")
 
     def in_own_order(client, number):
         return client("MGET", *(keys[number:] + keys[:number]) * 100)
 
-    for reply in together(40, in_own_order, polite):
+    for reply in in_parallel(40, in_own_order, normal):
         expect_error(reply, "reply would exceed|answer_bytes")
 
 
-def huge_replies_of_small_values_that_nobody_reads(polite):
-    expect(polite("SET", "s", MIB[:1000]), "OK")
+def unread_mget_replies_stay_within_memory(normal):
+    expect(normal("SET", "s", MIB[:1000]), "OK")
     command = encode("MGET", *["s"] * 15_000)
     with contextlib.ExitStack() as stack:
         for client in [stack.enter_context(Redis()) for _ in range(60)]:
             client.socket.sendall(command)
             client.replies.peek(1)
-            expect(polite("GET", "polite"), b"0")
+            expect(normal("GET", "polite"), b"0")
 
 
-def huge_replies_of_scripts_and_transactions_that_nobody_reads(polite):
+def unread_script_and_exec_replies_stay_within_memory(normal):
     script = "redis.call('INCR', KEYS[1]) return string.rep('x', 15e6)"
-    expect(polite("SADD", "set", *range(20_000)), 20_000)
-    # The elements of each reply take memory of their own.
+    expect(normal("SADD", "set", *range(20_000)), 20_000)
+    # Each element of a reply has its own memory overhead.
     transaction = encode("MULTI") + encode("SMEMBERS", "set") * 15 + encode("EXEC")
     with contextlib.ExitStack() as stack:
         clients = [stack.enter_context(Redis()) for _ in range(60)]
@@ -294,20 +294,20 @@ def huge_replies_of_scripts_and_transactions_that_nobody_reads(polite):
         for number, client in enumerate(clients):
             if client.replies.peek(1).startswith(b"-"):
                 expect_error(client.read(), "(limit answer_bytes|limit of time|too long).*nothing was applied")
-                expect(polite("GET", f"ran{number}"), None)
+                expect(normal("GET", f"ran{number}"), None)
             else:
-                expect(polite("GET", f"ran{number}"), b"1")
-            expect(polite("EVAL", "return redis.call('GET', KEYS[1])", 1, "polite"), b"0")
+                expect(normal("GET", f"ran{number}"), b"1")
+            expect(normal("EVAL", "return redis.call('GET', KEYS[1])", 1, "polite"), b"0")
         for client in [stack.enter_context(Redis()) for _ in range(10 if BRIEF else 60)]:
             client.socket.sendall(transaction)
             expect([client.read() for _ in range(16)], ["OK"] + ["QUEUED"] * 15)
             client.replies.peek(1)
-            expect(polite("GET", "polite"), b"0")
-        # The node closes the connections that hold its memory, as soon as another client needs that.
-        wait_until(lambda: polite("EVAL", script, 1, "polite") == b"x" * 15_000_000)
+            expect(normal("GET", "polite"), b"0")
+        # The node closes the connections that hold its reply memory as soon as another client needs memory.
+        wait_until(lambda: normal("EVAL", script, 1, "polite") == b"x" * 15_000_000)
 
 
-def huge_listing(polite):
+def oversized_keys_reply_is_rejected(normal):
     with Redis() as client:
         client("SELECT", 1)
         for part in range(5):
@@ -320,23 +320,23 @@ def huge_listing(polite):
         client("SELECT", 1)
         expect_error(client("KEYS", "*"), "reply would exceed|answer_bytes")
 
-    together(20, work, polite)
+    in_parallel(20, work, normal)
 
 
 TRIALS = [
-    endless_and_greedy_scripts,
-    slow_scripts_let_quick_ones_pass,
-    subscriber_that_never_reads,
-    ten_thousand_blocked_clients,
-    pipeline_larger_than_the_node_keeps,
-    uploads_that_stall,
-    many_keys_in_one_command,
-    many_keys_on_many_connections,
-    huge_commands_on_many_connections,
-    huge_replies,
-    huge_replies_of_small_values_that_nobody_reads,
-    huge_replies_of_scripts_and_transactions_that_nobody_reads,
-    huge_listing,
+    runaway_scripts_abort_without_effect,
+    slow_scripts_do_not_starve_quick_scripts,
+    stalled_subscriber_is_disconnected,
+    blocked_clients_are_served_up_to_connection_limit,
+    oversized_pipeline_is_rejected,
+    stalled_uploads_are_disconnected,
+    multi_key_command_succeeds_up_to_memory_limit,
+    concurrent_multi_key_commands_succeed,
+    concurrent_huge_commands_stay_within_memory,
+    oversized_replies_are_rejected,
+    unread_mget_replies_stay_within_memory,
+    unread_script_and_exec_replies_stay_within_memory,
+    oversized_keys_reply_is_rejected,
 ]
 
 
@@ -344,11 +344,11 @@ def passes(trial):
     global URL
     URL, began = urllib.parse.urlsplit(cluster.fresh(nodes=1)), time.monotonic()
     try:
-        with Redis() as polite:
-            wait_until(lambda: polite("SET", "polite", 0) == "OK")
-            trial(polite)
-            expect(polite("SET", "polite", 0), "OK")
-            status = pathlib.Path(f"/proc/{polite.info('process_id')}/status").read_text()
+        with Redis() as normal:
+            wait_until(lambda: normal("SET", "polite", 0) == "OK")
+            trial(normal)
+            expect(normal("SET", "polite", 0), "OK")
+            status = pathlib.Path(f"/proc/{normal.info('process_id')}/status").read_text()
         peak = int(re.search(r"VmHWM:\s*(\d+)", status)[1]) << 10
         assert peak <= MEMORY, f"the node took {peak >> 20} MiB"
     except (AssertionError, OSError, ValueError) as error:

@@ -1,10 +1,10 @@
-"""Turns the answer of a node, or of a proxy in front of it, into a result or an error."""
+"""Converts the response of a node, or of a proxy in front of it, into a result or an error."""
 
 import json
 from collections.abc import Callable
 from typing import TypeVar
 
-from ._errors import BY_CODE, BadAnswer, QuorateError, Unavailable, UnknownOutcome, coded
+from ._errors import ERRORS_BY_CODE, BadAnswer, QuorateError, Unavailable, UnknownOutcome, with_code
 from ._http import Address, Reply
 from ._json import decode
 from ._results import Json
@@ -14,33 +14,33 @@ T = TypeVar("T")
 _MALFORMED = (ValueError, LookupError, TypeError, AttributeError)
 
 
-def result_of(address: Address, reply: Reply, parse: Callable[[Json, Reply], T]) -> T:
+def parse_response(address: Address, reply: Reply, parse: Callable[[Json, Reply], T]) -> T:
     try:
         body = {} if reply.status in (204, 304) else decode(reply.body.decode())
         if "error" not in body:
             return parse(body, reply)
     except _MALFORMED:
         pass
-    raise refusal_of(address, reply)
+    raise parse_rejection(address, reply)
 
 
-def refusal_of(address: Address, reply: Reply) -> QuorateError:
+def parse_rejection(address: Address, reply: Reply) -> QuorateError:
     try:
-        error = error_of(json.loads(reply.body)["error"])
+        error = parse_error(json.loads(reply.body)["error"])
     except _MALFORMED:
-        error = _of_proxy(address, reply)
+        error = _proxy_error(address, reply)
     seconds = reply.header(b"retry-after")
     error._retry_after = float(seconds) if seconds.isdecimal() else 0
     return error
 
 
-def error_of(refusal: Json) -> QuorateError:
-    error = coded(BY_CODE[refusal["code"]](refusal["message"]), refusal["code"])
-    error.limit = refusal.get("limit")
-    error.cause_code = refusal.get("cause")
-    problem = refusal.get("problem") or _problem_of_0_4(refusal["message"])
-    error._without_outcome = f"{problem}. {refusal['advice']}" if "advice" in refusal else problem
-    error._is_final = error._is_definite = refusal.get("definite", False)
+def parse_error(fields: Json) -> QuorateError:
+    error = with_code(ERRORS_BY_CODE[fields["code"]](fields["message"]), fields["code"])
+    error.limit = fields.get("limit")
+    error.cause_code = fields.get("cause")
+    problem = fields.get("problem") or _problem_of_0_4(fields["message"])
+    error._without_outcome = f"{problem}. {fields['advice']}" if "advice" in fields else problem
+    error._is_final = error._is_definite = fields.get("definite", False)
     return error
 
 
@@ -49,7 +49,7 @@ def _problem_of_0_4(message: str) -> str:
     return message.replace("; nothing was applied", "")
 
 
-def _of_proxy(address: Address, reply: Reply) -> QuorateError:
+def _proxy_error(address: Address, reply: Reply) -> QuorateError:
     kind = reply.header(b"content-type") or "no content type"
     text = (
         f"{address} did not respond like a Quorate node: status {reply.status}, {kind}, "
@@ -58,8 +58,8 @@ def _of_proxy(address: Address, reply: Reply) -> QuorateError:
     if reply.status in (502, 503, 504):
         return UnknownOutcome(text)
     if reply.status in (408, 429):
-        return coded(Unavailable(text), "overloaded")
+        return with_code(Unavailable(text), "overloaded")
     error = BadAnswer(text)
-    # With these statuses, a proxy has not passed the request on.
+    # A 4xx status means that the proxy did not forward the request.
     error._is_final = 400 <= reply.status < 500
     return error

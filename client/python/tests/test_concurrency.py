@@ -16,7 +16,7 @@ from threading import Event
 import httpx
 import pytest
 
-from harness import WAIT_MAX, Dev, Proxy, until
+from harness import WAIT_MAX, DevCluster, Proxy, wait_until
 from quorate_client import AsyncClient, Client, LockLost
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
@@ -25,7 +25,7 @@ WORKERS = 4
 
 
 def in_forks(work: Callable[[int], None]) -> None:
-    """Runs `work` in several forked processes at once. Fails if one of them does."""
+    """Runs `work` concurrently in several forked processes. Fails if any of them fails."""
     forks = multiprocessing.get_context("fork")
     barrier = forks.Barrier(WORKERS)
 
@@ -41,7 +41,7 @@ def in_forks(work: Callable[[int], None]) -> None:
     assert [worker.exitcode for worker in workers] == [0] * WORKERS
 
 
-def test_a_forked_process_gets_its_own_answers(db: Client, key: str) -> None:
+def test_forked_processes_receive_their_own_responses(db: Client, key: str) -> None:
     def count(worker: int) -> None:
         for total in range(1, 20):
             assert db.increment("strong", f"{key}{worker}", 100**worker) == total * 100**worker
@@ -52,7 +52,7 @@ def test_a_forked_process_gets_its_own_answers(db: Client, key: str) -> None:
     assert db.get("default", key).value == b"parent"
 
 
-def test_an_async_client_works_after_a_fork_and_in_a_later_loop(dev: Dev, key: str) -> None:
+def test_async_client_works_after_fork_and_in_new_event_loop(dev: DevCluster, key: str) -> None:
     db = AsyncClient(dev.nodes, token=dev.token, timeout=WAIT_MAX)
 
     async def count(worker: int) -> None:
@@ -67,7 +67,7 @@ def test_an_async_client_works_after_a_fork_and_in_a_later_loop(dev: Dev, key: s
     asyncio.run(count(WORKERS))
 
 
-def test_a_forked_process_does_not_release_the_lock_of_its_parent(db: Client, key: str) -> None:
+def test_forked_child_does_not_release_parent_lock(db: Client, key: str) -> None:
     with ExitStack() as block:
         lock = block.enter_context(db.lock("strong", key, lease=10 * WAIT_MAX, holder="parent"))
 
@@ -80,10 +80,10 @@ def test_a_forked_process_does_not_release_the_lock_of_its_parent(db: Client, ke
         assert db.get("strong", key).value == b"parent"
 
 
-def test_a_full_pool_holds_up_neither_a_lock_nor_a_forked_process(dev: Dev, db: Client, key: str) -> None:
-    go_on = Event()
-    proxy = Proxy("hang up", (), lambda: go_on.wait(2 * WAIT_MAX))
-    with proxy.before(dev.nodes[0]), ThreadPoolExecutor() as threads:
+def test_full_pool_does_not_block_locks_or_forked_children(dev: DevCluster, db: Client, key: str) -> None:
+    resume = Event()
+    proxy = Proxy("hang up", (), lambda: resume.wait(2 * WAIT_MAX))
+    with proxy.in_front_of(dev.nodes[0]), ThreadPoolExecutor() as threads:
         full = Client(proxy.address, token=dev.token, timeout=9 * WAIT_MAX, discover=False, max_connections=1)
 
         def write(worker: int) -> None:
@@ -93,18 +93,18 @@ def test_a_full_pool_holds_up_neither_a_lock_nor_a_forked_process(dev: Dev, db: 
             with full.lock("strong", key, lease=30) as lock:
                 proxy.methods = ("GET",)
                 reads = [threads.submit(full.get, "default", key) for _ in range(3)]
-                until(lambda: proxy.spoiled)
+                wait_until(lambda: proxy.intercepted)
                 proxy.methods = ()
                 in_forks(write)
-                until(lambda: db.get("strong", key).version != lock.token)
+                wait_until(lambda: db.get("strong", key).version != lock.token)
             assert not db.get("strong", key)
             assert not any(read.done() for read in reads)
         finally:
-            go_on.set()
+            resume.set()
         assert [read.result().values for read in reads] == [[]] * 3
 
 
-def test_10_000_calls_at_once_succeed_beside_waiters(dev: Dev, key: str) -> None:
+def test_10_000_concurrent_calls_succeed_during_long_polls(dev: DevCluster, key: str) -> None:
     async def burst() -> None:
         async with AsyncClient(dev.nodes, token=dev.token) as db:
             waiters = asyncio.gather(*(db.wait("default", key, seconds=9 * WAIT_MAX) for _ in range(50)))
@@ -117,8 +117,8 @@ def test_10_000_calls_at_once_succeed_beside_waiters(dev: Dev, key: str) -> None
     asyncio.run(burst())
 
 
-def test_a_blocked_event_loop_loses_its_lock_but_no_call(
-    dev: Dev, key: str, monkeypatch: pytest.MonkeyPatch
+def test_blocked_event_loop_loses_lock_but_fails_no_call(
+    dev: DevCluster, key: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     true_time = time.monotonic
     blocked = 0
@@ -150,7 +150,7 @@ def test_a_blocked_event_loop_loses_its_lock_but_no_call(
         ("uvicorn", ""),
     ],
 )
-def test_each_visitor_of_a_web_server_gets_its_own_answer(dev: Dev, server: str, patch: str) -> None:
+def test_web_server_workers_do_not_mix_up_responses(dev: DevCluster, server: str, patch: str) -> None:
     with (
         socket.create_server(("127.0.0.1", 0)) as listener,
         httpx.Client(timeout=WAIT_MAX, trust_env=False) as http,

@@ -2,20 +2,20 @@
 
 import { isBytes, toBase64 } from "./bytes.js";
 import * as calls from "./calls.js";
-import * as check from "./check.js";
+import * as check from "./validate.js";
 import { invalid, QuorateError } from "./errors.js";
-import type { Call, Outcome } from "./operation.js";
+import type { Call, CallOutcome } from "./operation.js";
 import type { Sender } from "./sender.js";
 import { now } from "./time.js";
 import type * as T from "./types.js";
-import { gotOf, type KeyJson, type WrittenJson, writtenOf } from "./wire.js";
+import { parseGot, type KeyJson, type WrittenJson, parseWritten } from "./wire.js";
 
 export async function getMany(sender: Sender, bucket: string, keys: unknown, options: T.GetManyOptions) {
   const entries = entriesOf<T.GetEntry>(bucket, keys, check.GET_ENTRY);
   const reads = entries.map((entry) => calls.read(entry, { ...options, ...entry }));
   const outcomes = await sender.sendMany<KeyJson>(reads, options);
   options.signal?.throwIfAborted();
-  return outcomes.map((outcome) => resultOf(outcome, gotOf));
+  return outcomes.map((outcome) => resultOf(outcome, parseGot));
 }
 
 export function putMany(sender: Sender, bucket: string, given: unknown, options: T.PutManyOptions) {
@@ -39,12 +39,12 @@ export async function deleteMany(
   const own = distinct(entriesOf<T.DeleteEntry>(bucket, keys, check.DELETE_ENTRY));
   const entries = own.map((entry) => ({ ...options, ...entry }));
   const deletes = new Map<object, Call>(entries.map((entry) => [entry, calls.remove(entry, entry)]));
-  const outcomes = new Map<object, Outcome<WrittenJson>>();
-  const how = { ...options, began: now() };
+  const outcomes = new Map<object, CallOutcome<WrittenJson>>();
+  const sendOptions = { ...options, began: now() };
 
   const unread = entries.filter(calls.needsRead);
   const reads = unread.map((entry) => calls.read(entry, entry));
-  const seen = await sender.sendMany<KeyJson>(reads, how);
+  const seen = await sender.sendMany<KeyJson>(reads, sendOptions);
   options.signal?.throwIfAborted();
   for (const [at, entry] of unread.entries()) {
     const read = seen[at]!;
@@ -56,14 +56,16 @@ export async function deleteMany(
     }
   }
 
-  const written = await sender.sendMany<WrittenJson>([...deletes.values()], how);
+  const written = await sender.sendMany<WrittenJson>([...deletes.values()], sendOptions);
   [...deletes.keys()].forEach((entry, at) => outcomes.set(entry, written[at]!));
-  return entries.map((entry) => resultOf(outcomes.get(entry)!, writtenOf));
+  return entries.map((entry) => resultOf(outcomes.get(entry)!, parseWritten));
 }
 
 async function writeAll(sender: Sender, writes: Call[], options: T.CallOptions) {
   options.signal?.throwIfAborted();
-  return (await sender.sendMany<WrittenJson>(writes, options)).map((outcome) => resultOf(outcome, writtenOf));
+  return (await sender.sendMany<WrittenJson>(writes, options)).map((outcome) =>
+    resultOf(outcome, parseWritten),
+  );
 }
 
 function fromPairs(given: unknown): unknown[] {
@@ -90,7 +92,7 @@ function distinct<Entry extends T.GetEntry>(entries: Entry[]): Entry[] {
 }
 
 function resultOf<Json, Result>(
-  outcome: Outcome<Json>,
+  outcome: CallOutcome<Json>,
   convert: (json: Json) => Result,
 ): Result | QuorateError {
   if (!("error" in outcome)) return convert(outcome.json);

@@ -1,4 +1,4 @@
-"""Operations on many keys. Each key has the request of the single call, and batches carry these."""
+"""Operations on many keys. Each key gets the same request as in a single call, and these are batched."""
 
 import json
 from base64 import b64encode
@@ -8,30 +8,30 @@ from itertools import islice
 from typing import Any, Generic, TypeVar, Unpack
 
 from . import _keys
-from ._answers import error_of, result_of
-from ._arguments import Data, Omitted, Parameters, duration, invalid, to_bytes
+from ._arguments import ArgumentValidator, Data, Omitted, duration, invalid, to_bytes
 from ._call import Request, call, node_timeout
-from ._cluster import Cluster, Message, Node
+from ._cluster import Cluster, HttpRequest, Node
 from ._errors import QuorateError, Unavailable, UnknownOutcome
 from ._http import Deadline
 from ._keys import Patch, ReadOptions, WriteOptions
-from ._results import Got, Json, Written, got_of, written_of
-from ._retry import Attempts, is_retried
+from ._responses import parse_error, parse_response
+from ._results import Got, Json, Written, parse_got, parse_written
+from ._retry import RetryLoop, is_retryable
 from ._steps import Steps, Timer
 
 T = TypeVar("T")
 
-# A node starts so many operations together, and they share messages and syncs.
+# A node starts this many operations together, so that they share messages and disk syncs.
 _OPERATIONS_MAX = 128
-# nginx takes 1 MiB by default. The rest is for the operation ids.
+# Below nginx's default body limit of 1 MiB, leaving space for the operation ids.
 _BYTES_MAX = 1_000_000
-# A batch that times out is split into so many parts: the size of its answer is not known beforehand.
-_PARTS = 8
+# A batch that times out is split into this many parts, since its response size is unpredictable.
+_SPLIT_PARTS = 8
 
 
 @dataclass(frozen=True)
 class Entry:
-    """A key in a call on many keys, with arguments of its own. They mean the same as in the single call."""
+    """One key of a multi-key call, with per-key arguments that mean the same as in the single call."""
 
     key: Data
     value: Data | Patch | Omitted = ...
@@ -46,22 +46,22 @@ class Entry:
     again: str | None | Omitted = ...
 
 
-_GET = Parameters(_keys.get)
-_PUT = Parameters(_keys.put)
-_PATCH = Parameters(_keys.patch)
-_DELETE = Parameters(_keys.delete)
+_GET = ArgumentValidator(_keys.get)
+_PUT = ArgumentValidator(_keys.put)
+_PATCH = ArgumentValidator(_keys.patch)
+_DELETE = ArgumentValidator(_keys.delete)
 
 
 def get_many(
     cluster: Cluster, bucket: str, keys: Iterable[Data | Entry], **options: Unpack[ReadOptions]
 ) -> Steps[list[Got | QuorateError]]:
-    """Reads any number of keys. Returns for each, in order, what `get` would return or raise.
+    """Reads any number of keys. Returns each key's `get` result or error, in input order.
 
-    A `timeout` of the call or the client bounds the whole call. Without one, it goes on while nodes answer.
+    A `timeout` on the call or the client limits the whole call. Otherwise, it continues while nodes respond.
     """
     timeout = options.pop("timeout", None)
     requests = [_keys.read_request(bucket, it) for it in _arguments(keys, options, _GET)]
-    return (yield from _run(cluster, requests, got_of, cluster.timer(timeout)))
+    return (yield from _run(cluster, requests, parse_got, cluster.timer(timeout)))
 
 
 def put_many(
@@ -73,14 +73,14 @@ def put_many(
     content_type: str | None = None,
     **options: Unpack[WriteOptions],
 ) -> Steps[list[Written | QuorateError]]:
-    """Writes any number of different keys. Returns for each, in order, what `put` would return or raise.
+    """Writes any number of distinct keys. Returns each key's `put` result or error, in input order.
 
     The writes are independent: some may fail while others succeed. `timeout` is as in `get_many`.
     """
     timeout = options.pop("timeout", None)
     puts = _with_values(entries, {**options, "ttl": ttl, "content_type": content_type}, _PUT)
     requests = [_keys.write_request("PUT", bucket, **it) for it in puts]
-    return (yield from _run(cluster, requests, written_of, cluster.timer(timeout)))
+    return (yield from _run(cluster, requests, parse_written, cluster.timer(timeout)))
 
 
 def patch_many(
@@ -95,7 +95,7 @@ def patch_many(
     timeout = options.pop("timeout", None)
     patches = _with_values(entries, {**options, "ttl": ttl}, _PATCH)
     requests = [_keys.patch_request(bucket, **it) for it in patches]
-    return (yield from _run(cluster, requests, written_of, cluster.timer(timeout)))
+    return (yield from _run(cluster, requests, parse_written, cluster.timer(timeout)))
 
 
 def delete_many(
@@ -106,31 +106,33 @@ def delete_many(
     r: int | None = None,
     **options: Unpack[WriteOptions],
 ) -> Steps[list[Written | QuorateError]]:
-    """Deletes any number of different keys. Returns for each, in order, what `delete` would return or raise.
+    """Deletes any number of distinct keys. Returns each key's `delete` result or error, in input order.
 
     The deletes are independent: some may fail while others succeed. `timeout` is as in `get_many`.
     """
     timeout = options.pop("timeout", None)
     deletes = _arguments(keys, options, _DELETE)
-    _refuse_repeats(deletes)
+    _reject_duplicates(deletes)
     requests = dict(enumerate(_keys.write_request("DELETE", bucket, **it) for it in deletes))
     reads = {at: _keys.read_before(it, r) for at, it in requests.items() if _keys.must_read(it)}
     timer = cluster.timer(timeout)
     results: dict[int, Written | QuorateError] = {}
-    for at, got in zip(reads, (yield from _run(cluster, reads.values(), got_of, timer)), strict=True):
+    for at, got in zip(reads, (yield from _run(cluster, reads.values(), parse_got, timer)), strict=True):
         try:
             if isinstance(got, QuorateError):
                 raise got
             _keys.limit_delete(requests[at], got)
         except QuorateError as error:
-            results[at] = requests.pop(at).verdict(error)
+            results[at] = requests.pop(at).final_error(error)
     results.update(
-        zip(requests, (yield from _run(cluster, requests.values(), written_of, timer)), strict=True)
+        zip(requests, (yield from _run(cluster, requests.values(), parse_written, timer)), strict=True)
     )
     return [results[at] for at in range(len(deletes))]
 
 
-def _arguments(entries: Iterable[Any], common: Mapping[str, object], single: Parameters) -> list[Json]:
+def _arguments(
+    entries: Iterable[Any], common: Mapping[str, object], validator: ArgumentValidator
+) -> list[Json]:
     """Returns the checked arguments of the single call for each entry."""
     if isinstance(entries, Data | Mapping):
         raise invalid(f"give a list of keys, not one {type(entries).__name__}")
@@ -138,21 +140,23 @@ def _arguments(entries: Iterable[Any], common: Mapping[str, object], single: Par
     for entry in entries:
         if not isinstance(entry, Entry):
             entry = Entry(*entry) if isinstance(entry, tuple) and len(entry) == 2 else Entry(entry)
-        own = {name: value for name, value in vars(entry).items() if value is not ... or name == "key"}
-        single.check((), own)
-        calls.append({**common, **own})
+        overrides = {name: value for name, value in vars(entry).items() if value is not ... or name == "key"}
+        validator.check((), overrides)
+        calls.append({**common, **overrides})
     return calls
 
 
-def _with_values(entries: Iterable[Any], common: Mapping[str, object], single: Parameters) -> list[Json]:
-    writes = _arguments(entries.items() if isinstance(entries, Mapping) else entries, common, single)
+def _with_values(
+    entries: Iterable[Any], common: Mapping[str, object], validator: ArgumentValidator
+) -> list[Json]:
+    writes = _arguments(entries.items() if isinstance(entries, Mapping) else entries, common, validator)
     if any("value" not in it for it in writes):
         raise invalid("each entry needs a key and a value")
-    _refuse_repeats(writes)
+    _reject_duplicates(writes)
     return writes
 
 
-def _refuse_repeats(writes: list[Json]) -> None:
+def _reject_duplicates(writes: list[Json]) -> None:
     seen = set()
     for write in writes:
         name = to_bytes(write["key"]), to_bytes(write.get("sort", ""))
@@ -167,10 +171,10 @@ def _run(
     cluster: Cluster, requests: Iterable[Request], parse: Callable[[Json], T], timer: Timer
 ) -> Steps[list[T | QuorateError]]:
     results: list[T | QuorateError] = []
-    for chunk in _chunks(requests):
-        answers = yield from _Batch(cluster, chunk, parse, timer).run()
-        results += answers
-        if not timer.is_strict and not all(isinstance(it, Unavailable | UnknownOutcome) for it in answers):
+    for batch in _split_batches(requests):
+        responses = yield from _Batch(cluster, batch, parse, timer).run()
+        results += responses
+        if not timer.is_strict and not all(isinstance(it, Unavailable | UnknownOutcome) for it in responses):
             timer.reset(timer.timeout)
     return results
 
@@ -182,18 +186,18 @@ class _Operation:
     size: int
 
 
-def _chunks(requests: Iterable[Request]) -> Iterator[list[_Operation]]:
-    chunk: list[_Operation] = []
+def _split_batches(requests: Iterable[Request]) -> Iterator[list[_Operation]]:
+    batch: list[_Operation] = []
     size = 0
     for operation in map(_operation_of, requests):
-        if chunk and (len(chunk) == _OPERATIONS_MAX or size + operation.size > _BYTES_MAX):
-            yield chunk
-            chunk = []
+        if batch and (len(batch) == _OPERATIONS_MAX or size + operation.size > _BYTES_MAX):
+            yield batch
+            batch = []
             size = 0
-        chunk.append(operation)
+        batch.append(operation)
         size += operation.size
-    if chunk:
-        yield chunk
+    if batch:
+        yield batch
 
 
 def _operation_of(request: Request) -> _Operation:
@@ -214,14 +218,14 @@ def _operation_of(request: Request) -> _Operation:
 
 
 class _Batch(Generic[T]):
-    """Each attempt sends only the operations that have no final result yet, under their first ids."""
+    """A batch with retries. Each attempt resends only the unfinished operations, with their original ids."""
 
     def __init__(
         self, cluster: Cluster, operations: list[_Operation], parse: Callable[[Json], T], timer: Timer
     ) -> None:
         self._timer = timer
-        # After an earlier batch has used up the time without an answer, this one gets no more.
-        self._may_extend = not timer.is_strict and timer.left() > timer.timeout / 2
+        # Do not extend the timeout if an earlier batch used most of it without getting a response.
+        self._may_extend = not timer.is_strict and timer.remaining() > timer.timeout / 2
         self._size = len(operations)
         self._cluster = cluster
         self._parse = parse
@@ -233,80 +237,82 @@ class _Batch(Generic[T]):
         timer = self._timer
         first = self._pending[0]
         if first.size > _BYTES_MAX:
-            # Without base64, the value may still fit.
+            # Send it as a single request: without base64, the value may still fit.
             try:
                 return [(yield from call(self._cluster, first.request, lambda it, _: self._parse(it), timer))]
             except QuorateError as error:
                 return [error]
         try:
             while self._pending:
-                attempts = Attempts(self._cluster, timer, "plain", needs_time=self._needs_ids)
+                attempts = RetryLoop(self._cluster, timer, "plain", needs_time=self._needs_ids)
                 yield from attempts.run(self._attempt)
                 if self._may_extend:
                     timer.reset(timer.timeout)
-                elif self._pending and timer.left() < timer.timeout / 10:
+                elif self._pending and timer.remaining() < timer.timeout / 10:
                     raise Unavailable("the call timed out; raise `timeout`, or give fewer keys")
         except QuorateError as error:
             for at, operation in self._pending.items():
-                self._results[at] = operation.request.verdict(self._failures.get(at, error))
+                self._results[at] = operation.request.final_error(self._failures.get(at, error))
         return [self._results[at] for at in sorted(self._results)]
 
     def _needs_ids(self) -> bool:
         return any(operation.request.needs_id() for operation in self._pending.values())
 
     def _attempt(self, node: Node, deadline: Deadline) -> Steps[None]:
-        """Returns if the batch has got further, or was split."""
+        """Sends one part. Raises an error unless the batch made progress or was split."""
         part = dict(islice(self._pending.items(), self._size))
-        seconds = deadline.left()
+        seconds = deadline.remaining()
         try:
             yield from self._send(part, node, deadline)
         except QuorateError as error:
-            if len(part) == 1 or not is_retried(error) or deadline.left() > seconds / 2:
+            if len(part) == 1 or not is_retryable(error) or deadline.remaining() > seconds / 2:
                 raise
             node.avoid()
-            self._size = max(len(part) // _PARTS, 1)
+            self._size = max(len(part) // _SPLIT_PARTS, 1)
 
     def _send(self, part: dict[int, _Operation], node: Node, deadline: Deadline) -> Steps[None]:
         self._failures = {}
         try:
-            reply = yield from self._cluster.exchange(node, self._encode(part, deadline.left()), deadline)
-            answers = result_of(node.address, reply, lambda body, _: self._decode(part, body))
+            reply = yield from self._cluster.exchange(
+                node, self._encode(part, deadline.remaining()), deadline
+            )
+            responses = parse_response(node.address, reply, lambda body, _: self._decode(part, body))
         except QuorateError as error:
             for operation in part.values():
-                operation.request.failed(self._cluster, error)
+                operation.request.record_failure(self._cluster, error)
             raise
-        for at, result, was_resent in answers:
+        for at, result, was_resent in responses:
             request = self._pending[at].request
             if isinstance(result, QuorateError):
-                request.failed(self._cluster, result)
-                if is_retried(result):
+                request.record_failure(self._cluster, result)
+                if is_retryable(result):
                     self._failures[at] = result
-                    # It goes to the end, so that it does not hold up the other parts.
+                    # Move the operation to the end, so that it does not delay the other parts.
                     self._pending[at] = self._pending.pop(at)
                     continue
-                result = request.verdict(result)
+                result = request.final_error(result)
             else:
-                request.succeeded(self._cluster, was_resent=was_resent)
+                request.record_success(self._cluster, was_resent=was_resent)
             self._results[at] = result
             del self._pending[at]
         for failure in self._failures.values():
-            # A full answer is no failure of the node, as long as each batch gets further.
-            if failure.limit != "batch_answer_bytes" or len(self._failures) == len(answers):
+            # Reaching the response size limit is not a node failure, provided that the batch made progress.
+            if failure.limit != "batch_answer_bytes" or len(self._failures) == len(responses):
                 raise failure
 
-    def _encode(self, part: dict[int, _Operation], seconds: float) -> Message:
+    def _encode(self, part: dict[int, _Operation], seconds: float) -> HttpRequest:
         operations = []
         for operation in part.values():
             request = operation.request
-            request.begin(self._cluster)
-            identity = {"op_id": request.op_id, "retry": request.is_unknown} if request.op_id else {}
+            request.assign_id(self._cluster)
+            identity = {"op_id": request.op_id, "retry": request.maybe_applied} if request.op_id else {}
             operations.append(operation.fields | identity)
         timeout = duration(node_timeout(seconds))
         body = json.dumps({"operations": operations, "timeout": timeout}).encode()
-        return Message("POST", "/kv/_batch", {"Content-Type": "application/json"}, body)
+        return HttpRequest("POST", "/kv/_batch", {"Content-Type": "application/json"}, body)
 
     def _decode(self, part: dict[int, _Operation], body: Json) -> list[tuple[int, T | QuorateError, bool]]:
         return [
-            (at, error_of(it["error"]) if "error" in it else self._parse(it), it.get("resent", False))
+            (at, parse_error(it["error"]) if "error" in it else self._parse(it), it.get("resent", False))
             for at, it in zip(part, body["results"], strict=True)
         ]

@@ -1,4 +1,4 @@
-// Changes the answers that a page gets, so that its cluster seems to have 100 nodes. Ten are down.
+// Rewrites the page's API responses to simulate a cluster of 100 nodes, ten of which are down.
 
 const names = Array.from({ length: 100 }, (_, at) => `n${at + 1}`);
 const down = names.filter((_, at) => at % 10 === 9);

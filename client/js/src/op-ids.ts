@@ -1,0 +1,74 @@
+// Generates operation ids: version 8 UUIDs that hold a timestamp, a writer id and a sequence number.
+//
+// The timestamp is the cluster time reported by nodes, advanced by the monotonic clock. The wall clock may be
+// wrong, and is used only to detect a suspended host. A writer has at most one write in progress, so a key
+// can recognise every retry by remembering only each writer's last write.
+
+import { hex } from "./bytes.js";
+
+/** The estimate of cluster time may have drifted if no fast response has confirmed it for this long. */
+const FRESH_FOR_MS = 60_000;
+/** A slower response gives only a lower bound on the cluster time. */
+const FAST_RESPONSE_MS = 250;
+const TIME_DIGITS = 12;
+const SEQUENCE_DIGITS = 4;
+
+/** Returns the timestamp of an id, in Unix milliseconds; 0 if the cluster time was unknown. */
+export const timestampOf = (opId: string) => parseInt(opId.slice(0, TIME_DIGITS), 16);
+
+export class OpIdAllocator {
+  /** The cluster time minus the monotonic clock, in milliseconds. */
+  #offset = 0;
+  /** Whether the last response included the cluster time. */
+  #hasTime = false;
+  /** The wall clock minus the monotonic clock. It grows while the host is suspended. */
+  #wallOffset = 0;
+  #freshUntil = -Infinity;
+  /** The next id of each idle writer, without its timestamp. */
+  #idleWriters: string[] = [];
+
+  /** False if the client must fetch the cluster time before it allocates an id. */
+  isFresh(): boolean {
+    const now = performance.now();
+    if (Math.abs(Date.now() - now - this.#wallOffset) > FAST_RESPONSE_MS) {
+      // The host may be one of several clones resumed from a snapshot, which must not share writer ids.
+      this.#idleWriters = [];
+      this.#freshUntil = -Infinity;
+    }
+    return now < this.#freshUntil;
+  }
+
+  /** Records the cluster time from a response. `sent` is the request's `performance.now()`. */
+  observeTime(time: string | undefined, sent: number): void {
+    this.#hasTime = /^\d{1,14}$/.test(time ?? "");
+    if (!this.#hasTime) return;
+    const now = performance.now();
+    // The node read its clock during the request, so clamp the current estimate to that interval.
+    const minOffset = Number(time) - now;
+    this.#offset = this.isFresh()
+      ? Math.min(Math.max(this.#offset, minOffset), minOffset + now - sent)
+      : minOffset;
+    this.#wallOffset = Date.now() - now;
+    if (now - sent <= FAST_RESPONSE_MS) this.#freshUntil = now + FRESH_FOR_MS;
+  }
+
+  /** Takes an idle writer, and returns the id of its next write. */
+  allocate(): string {
+    const time = this.isFresh() || this.#hasTime ? Math.floor(performance.now() + this.#offset) : 0;
+    return hex(time, TIME_DIGITS) + (this.#idleWriters.pop() ?? newWriter());
+  }
+
+  /** Makes a writer reusable after a single attempt with a final response. Other writers are discarded. */
+  release(opId: string): void {
+    const next = parseInt(opId.slice(-SEQUENCE_DIGITS), 16) + 1;
+    if (next <= 0xffff)
+      this.#idleWriters.push(opId.slice(TIME_DIGITS, -SEQUENCE_DIGITS) + hex(next, SEQUENCE_DIGITS));
+  }
+}
+
+function newWriter(): string {
+  const writer = crypto.getRandomValues(new Uint8Array(8));
+  writer[0] = 0x80 | (writer[0]! & 0x0f); // The UUID version.
+  writer[2] = 0x80 | (writer[2]! & 0x3f); // The UUID variant.
+  return Array.from(writer, (byte) => hex(byte, 2)).join("") + hex(0, SEQUENCE_DIGITS);
+}
