@@ -10,14 +10,14 @@ use std::{env, hint::black_box, sync::Arc, time::Duration};
 use bytes::{Bytes, BytesMut};
 use criterion::{Criterion, criterion_group, criterion_main};
 use quorate_core::{
-    effect::node_io::{ClockReading, Output, RequestId},
+    effect::node_io::{ClockReading, NodeOutput, RequestId},
     message::{Message, Principal, Role, RpcId, batch, wire},
     model::{
         gc_epoch::GcEpoch,
         limits::Limits,
         versions::{
-            ApplyOutcome, ContextMacKey, DotAllocator, OpId, RetryStatus, VersionSet, VersionWrite,
-            apply_client_write,
+            ClientPutOrDelete, ClientWriteOutcome, ContextMacKey, DotAllocator, OpId, RetryStatus,
+            VersionSet, apply_client_write,
         },
     },
     node::{Node, Options, StoredClusterState},
@@ -53,7 +53,7 @@ fn measure<T, F: FnMut() -> T>(c: &mut Criterion, name: &str, prepare: impl Fn()
 
 /// Returns the version set that results when node `number` overwrites all values in `state`.
 fn overwritten(state: &VersionSet, number: u128) -> VersionSet {
-    let write = VersionWrite {
+    let write = ClientPutOrDelete {
         op: OpId {
             principal: 1,
             id: number,
@@ -70,7 +70,7 @@ fn overwritten(state: &VersionSet, number: u128) -> VersionSet {
         now_ms: 1,
     };
     let mut dot_allocator = DotAllocator::new(NodeUuid::new(number), 1, 100);
-    let ApplyOutcome::NewVersion { version_set, .. } =
+    let ClientWriteOutcome::NewVersion { version_set, .. } =
         apply_client_write(Some(state), &mut dot_allocator, write)
     else {
         panic!("a new write creates a version");
@@ -105,7 +105,7 @@ fn bench_merkle(c: &mut Criterion) {
         let mut token = 0_u64;
         move || {
             token = token.wrapping_add(0x9e37_79b9_7f4a_7c15);
-            black_box(&mut trie).add_to_leaf_hash(Depth::MIN.leaf_of(token), token);
+            black_box(&mut trie).add_to_leaf_hash(Depth::MIN.leaf_of_token(token), token);
         }
     });
 }
@@ -246,7 +246,7 @@ impl Cluster {
             };
             let from = *from;
             match output {
-                Output::Send { to, message, .. } => {
+                NodeOutput::Send { to, message, .. } => {
                     let (_, peer, _) = self
                         .nodes
                         .iter_mut()
@@ -254,13 +254,13 @@ impl Cluster {
                         .expect("it is a member");
                     peer.handle_message(self.now, from, message);
                 }
-                Output::Store(command) => {
+                NodeOutput::Store(command) => {
                     for completion in store.execute([command]) {
-                        node.handle_completion(self.now, completion);
+                        node.handle_store_completion(self.now, completion);
                     }
                 }
-                Output::Reply { response, .. } => reply = Some(response),
-                Output::Connect(_) | Output::Disconnect(_) | Output::Event(_) => {}
+                NodeOutput::Reply { response, .. } => reply = Some(response),
+                NodeOutput::Connect(_) | NodeOutput::Disconnect(_) | NodeOutput::Event(_) => {}
             }
         }
     }

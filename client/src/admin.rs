@@ -346,7 +346,7 @@ impl Admin {
     }
 
     pub(crate) async fn change_ring(&self, request: RingRequest) -> Result<RingStatus> {
-        let idempotency = if request.is_query() {
+        let idempotency = if request.is_read_only() {
             Idempotency::Read
         } else {
             Idempotency::AtMostOnce

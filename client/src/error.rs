@@ -155,7 +155,7 @@ impl Error {
 
     /// Rewrites the error of the read that precedes a delete. The node's advice to lower `r` does not apply,
     /// because deletes have no such option.
-    pub(crate) fn with_delete_advice(mut self) -> Self {
+    pub(crate) fn reword_read_error_for_delete(mut self) -> Self {
         if self.body.cause == Some(Cause::ReadQuorum) {
             *self.body = ErrorBody::new(self.code(), self.body.problem())
                 .not_applied()
@@ -191,7 +191,7 @@ pub enum ConnectError {
     #[error("cannot open a socket: {0}")]
     Socket(#[from] std::io::Error),
     /// No node of the profile responded as a member of the cluster.
-    #[error("no node could be reached: {}", join_truncated(tried))]
+    #[error("no node could be reached: {}", join_first_reasons(tried))]
     Unreachable {
         /// Each node address that was tried, and why connecting to it failed.
         tried: Vec<String>,
@@ -208,7 +208,7 @@ pub enum ConnectError {
 }
 
 /// Joins the first few reasons, and counts the others: a profile may name hundreds of nodes.
-fn join_truncated(reasons: &[String]) -> String {
+fn join_first_reasons(reasons: &[String]) -> String {
     const LISTED_REASONS_MAX: usize = 5;
     match reasons.split_at_checked(LISTED_REASONS_MAX) {
         Some((first, rest)) if !rest.is_empty() => {

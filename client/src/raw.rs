@@ -13,7 +13,7 @@ use crate::{
     api::{
         client::Client,
         ops::{
-            batch::send_all,
+            batch::send_concurrently,
             feed::Feed,
             get::{Get, WaitingGet},
             list_keys::Keys,
@@ -73,12 +73,12 @@ pub async fn write<Kind>(write: Write<Kind>) -> Result<WriteReply> {
 
 /// Sends gets as one batch, and returns the nodes' raw replies in the same order.
 pub async fn get_many(gets: Vec<Get>) -> Vec<Result<GetReply>> {
-    send_all(gets, usize::MAX, get).await
+    send_concurrently(gets, usize::MAX, get).await
 }
 
 /// Sends puts or deletes of distinct keys as one batch, and returns the nodes' raw replies in the same order.
 pub async fn write_many<Kind>(writes: Vec<Write<Kind>>) -> Vec<Result<WriteReply>> {
-    send_all(writes, usize::MAX, write).await
+    send_concurrently(writes, usize::MAX, write).await
 }
 
 /// Sends puts as one [batch](WriteBatchRequest) to a replica of the first key, and returns their outcomes in
@@ -112,7 +112,7 @@ pub async fn write_batch(
 /// Converts the error of the read that precedes a delete, so that its advice fits the delete.
 #[must_use]
 pub fn with_delete_advice(error: Error) -> ErrorBody {
-    *error.with_delete_advice().body
+    *error.reword_read_error_for_delete().body
 }
 
 /// Fetches one page of a listing.

@@ -26,7 +26,7 @@ use quorate_ring::{NodeId, NodeUuid};
 use rand::{RngExt as _, SeedableRng as _};
 use rand_pcg::Pcg64Mcg;
 
-use self::broadcasts::Broadcasts;
+use self::broadcasts::BroadcastQueue;
 use crate::{
     config::Config,
     local_health::LocalHealth,
@@ -53,9 +53,9 @@ pub struct Gossip {
     are_neighbours_stale: bool,
     rotating_neighbour: NodeId,
     probe_order: VecDeque<NodeId>,
-    probe: Option<Probe>,
+    probe: Option<PendingProbe>,
     relays: BTreeMap<u64, RelayedPing>,
-    broadcasts: Broadcasts,
+    broadcasts: BroadcastQueue,
     next_probe: Instant,
     health: LocalHealth,
     next_sync: Instant,
@@ -125,10 +125,12 @@ impl Gossip {
             MessageKind::PingRequest {
                 number: sequence,
                 target,
-            } => self.on_ping_request(now, from, sequence, target),
+            } => self.on_indirect_ping_request(now, from, sequence, target),
             MessageKind::Nack(sequence) => self.on_nack(sequence),
-            MessageKind::Push { first, last } => self.on_sync_push(from, first, last, &updates),
-            MessageKind::Pull => self.on_sync_reply(now),
+            MessageKind::Push { first, last } => {
+                self.on_membership_sync_push(from, first, last, &updates)
+            }
+            MessageKind::Pull => self.on_membership_sync_reply(now),
         }
     }
 
@@ -175,7 +177,7 @@ impl Gossip {
             probe_order: VecDeque::new(),
             probe: None,
             relays: BTreeMap::new(),
-            broadcasts: Broadcasts::default(),
+            broadcasts: BroadcastQueue::default(),
             next_probe: now + first,
             probe_round: 0,
             sequence: rng.random::<u64>() >> 1,
@@ -204,13 +206,13 @@ impl Gossip {
 
     /// Returns what identifies this process: the id of the node's data directory, and its boot counter.
     #[must_use]
-    pub const fn process_identity(&self) -> (NodeUuid, u64) {
+    pub const fn data_dir_id_and_boot(&self) -> (NodeUuid, u64) {
         (self.me.uuid, self.me.boot)
     }
 
     /// Changes the data directory that this node reports, after the directory has been given a new
     /// uuid.
-    pub fn set_process_identity(&mut self, uuid: NodeUuid, boot: u64) {
+    pub fn set_data_dir_id_and_boot(&mut self, uuid: NodeUuid, boot: u64) {
         (self.me.uuid, self.me.boot) = (uuid, boot);
         self.me.incarnation += 1;
         self.broadcasts.insert(self.me.node, 0);
@@ -239,7 +241,7 @@ impl Gossip {
 
     /// A member's latest membership update, and the time at which it entered its current state.
     #[must_use]
-    pub fn member(&self, node: NodeId) -> Option<(MemberUpdate, Instant)> {
+    pub fn latest_member_update(&self, node: NodeId) -> Option<(MemberUpdate, Instant)> {
         self.members
             .get(&node)
             .map(|row| (row.update, row.state_since))
@@ -257,22 +259,22 @@ impl Gossip {
     #[must_use]
     pub fn round_trip(&self, node: NodeId) -> Duration {
         let row = self.members.get(&node);
-        let measured = row.map_or(Duration::ZERO, |row| row.rtt.round_trip());
+        let measured = row.map_or(Duration::ZERO, |row| row.rtt.min_recent_rtt());
         if measured.is_zero()
             && self.remote_site_members.contains(&node)
             && !self.is_neighbour(node)
         {
-            return self.round_trip_max();
+            return self.longest_member_rtt();
         }
         measured
     }
 
     /// The longest round trip to a member that is not down.
     #[must_use]
-    pub fn round_trip_max(&self) -> Duration {
+    pub fn longest_member_rtt(&self) -> Duration {
         let rows = self.members.values();
         let live = rows.filter(|row| row.update.state != MemberState::Down);
-        let round_trips = live.map(|row| row.rtt.round_trip());
+        let round_trips = live.map(|row| row.rtt.min_recent_rtt());
         round_trips.max().unwrap_or_default()
     }
 
@@ -302,7 +304,7 @@ impl Gossip {
         if let Some(probe) = &self.probe
             && !probe.is_indirect
         {
-            next = next.min(self.indirect_probe_at(probe));
+            next = next.min(self.indirect_probe_start_time(probe));
         }
         let relays = self.relays.values().map(RelayedPing::next_deadline);
         let suspects = self.suspect_entries().map(|row| row.suspicion_deadline);
@@ -382,14 +384,14 @@ impl MemberEntry {
             suspicion_deadline: now,
             missed_last_probe: false,
             process: (NodeUuid::new(0), 0),
-            rtt: RttEstimator::UNKNOWN,
+            rtt: RttEstimator::WITHOUT_SAMPLES,
         }
     }
 }
 
 /// The probe in progress.
 #[derive(Debug)]
-struct Probe {
+struct PendingProbe {
     target: NodeId,
     sequence: u64,
     sent_at: Instant,

@@ -23,12 +23,12 @@ impl LocalHealth {
     }
 
     /// Worsens the health score by `penalty`, the number of indications that this process itself is slow.
-    pub(crate) fn degrade(&mut self, penalty: u32) {
+    pub(crate) fn worsen_score(&mut self, penalty: u32) {
         self.score = self.score.saturating_add(penalty).min(self.max);
     }
 
     /// Lowers the health score after a sign that this process is healthy.
-    pub(crate) fn improve(&mut self) {
+    pub(crate) fn improve_score(&mut self) {
         self.score = self.score.saturating_sub(1);
     }
 
@@ -46,12 +46,12 @@ mod tests {
     fn timeout_scales_with_health_score_up_to_maximum() {
         let mut health = LocalHealth::new(4);
         let second = Duration::from_secs(1);
-        health.degrade(3);
+        health.worsen_score(3);
         assert_eq!(health.scale_timeout(second), second * 4);
-        health.degrade(3);
+        health.worsen_score(3);
         assert_eq!(health.scale_timeout(second), second * 5);
         for _ in 0..9 {
-            health.improve();
+            health.improve_score();
         }
         assert_eq!(health.scale_timeout(second), second);
     }
@@ -59,7 +59,7 @@ mod tests {
     #[test]
     fn zero_maximum_score_disables_timeout_scaling() {
         let mut health = LocalHealth::new(0);
-        health.degrade(u32::MAX);
+        health.worsen_score(u32::MAX);
         assert_eq!(
             health.scale_timeout(Duration::from_secs(1)),
             Duration::from_secs(1)

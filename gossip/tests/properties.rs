@@ -112,7 +112,7 @@ proptest! {
             }
             prop_assert!(detector.local_health_score() <= Config::for_localhost().health_score_max);
             for node in (1..=12).filter(|node| *node != 3) {
-                let update = detector.member(NodeId::new(node)).unwrap().0;
+                let update = detector.latest_member_update(NodeId::new(node)).unwrap().0;
                 let row = (update.incarnation, update.state);
                 let before = known.insert(node, row);
                 prop_assert!(before.is_none_or(|before| before <= row));
@@ -195,7 +195,8 @@ fn membership_table_sync_recovers_lost_updates() {
     }
     assert!(largest > 0 && largest <= SYNC_UPDATES_MAX);
     for node in (3..=MEMBERS).map(NodeId::new) {
-        let incarnation = |detector: &Gossip| detector.member(node).unwrap().0.incarnation;
+        let incarnation =
+            |detector: &Gossip| detector.latest_member_update(node).unwrap().0.incarnation;
         assert_eq!(incarnation(&a), incarnation(&b), "{node}");
     }
 }

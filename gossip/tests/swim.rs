@@ -173,7 +173,12 @@ fn all_members_detect_crash_and_restart() {
         cluster.loss_rate = 0.0;
         cluster.run(bound * 2);
         assert!(cluster.all_report_state(3, MemberState::Up), "seed {seed}");
-        let row = cluster.nodes[0].as_ref().unwrap().member(id(3)).unwrap().0;
+        let row = cluster.nodes[0]
+            .as_ref()
+            .unwrap()
+            .latest_member_update(id(3))
+            .unwrap()
+            .0;
         assert_eq!(row.boot, 2, "seed {seed}: the restart was detected");
     }
 }

@@ -43,7 +43,7 @@ use quorate_server::observe::logging;
 #[doc(hidden)]
 pub use self::bulk::files_of_backup;
 use self::{
-    arguments::{Cli, Command, ToolCommand},
+    arguments::{Cli, Command, ShellOrManualCommand},
     bulk::BulkCommand,
     dispatch::ClusterConnections,
     failure::Failure,
@@ -124,7 +124,7 @@ fn run(cli: Cli) -> Result<u8, Failure> {
             ..
         } => return init.run(format).map(|()| 0),
         Cli {
-            command: Command::Tool(ToolCommand::Manual(manual)),
+            command: Command::Tool(ShellOrManualCommand::Manual(manual)),
             ..
         } => return manual.run(&mut Out::stdout(format)).map(|()| 0),
         Cli {
@@ -146,7 +146,7 @@ fn run(cli: Cli) -> Result<u8, Failure> {
         if let Command::Node(NodeCommand::Dev(dev)) = &cli.command {
             return dev.run(connections, format).await.map(|()| 0);
         }
-        if matches!(cli.command, Command::Tool(ToolCommand::Shell)) {
+        if matches!(cli.command, Command::Tool(ShellOrManualCommand::Shell)) {
             return shell::run(connections, format).await.map(|()| 0);
         }
         let mut out = Out::stdout(format);

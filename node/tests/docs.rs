@@ -114,7 +114,7 @@ fn documented_frames_match_encoder_and_golden_bytes() {
         reader.push_bytes(Bytes::copy_from_slice(bytes));
         let frame = reader.next_frame().unwrap();
         let frame = frame.unwrap_or_else(|| panic!("not a whole frame: {}", hex(bytes)));
-        assert!(reader.is_at_boundary(), "kind {}", frame.kind);
+        assert!(reader.is_between_frames(), "kind {}", frame.kind);
         assert_eq!(hex(&reencode(&frame)), hex(bytes), "kind {}", frame.kind);
         assert!(
             golden.contains(&hex(bytes)),

@@ -65,7 +65,7 @@ impl From<Placement> for BucketPlacements {
 }
 
 /// The rings and bucket placements that result from the staged changes.
-pub(crate) struct AppliedChanges {
+pub(crate) struct ResultingRingAndPlacements {
     /// The current ring, extended with a rule for each newly allocated placement id.
     pub(crate) old: Ring,
     pub(crate) ring: Ring,
@@ -73,7 +73,7 @@ pub(crate) struct AppliedChanges {
     pub(crate) buckets: BucketPlacements,
 }
 
-impl AppliedChanges {
+impl ResultingRingAndPlacements {
     pub(crate) fn new(
         config: &ClusterConfig,
         staged: &StagedChanges,
@@ -88,7 +88,7 @@ impl AppliedChanges {
         };
         for change in staged.changes() {
             if let Change::Placement(name, counts) = change {
-                applied.define_placement(name, counts)?;
+                applied.define_named_placement(name, counts)?;
             }
         }
         // Group the buckets by current placement id and new rule, so that each group can share one id.
@@ -109,7 +109,7 @@ impl AppliedChanges {
             }
         }
         for ((from, _), (rule, names)) in groups {
-            applied.change_placement(from, rule, &names)?;
+            applied.move_buckets_to_placement(from, rule, &names)?;
         }
         applied.check_used_sites_keep_members()?;
         applied.drop_unused_placement_rules();
@@ -117,7 +117,7 @@ impl AppliedChanges {
     }
 
     fn check_replica_counts(&self, counts: &SiteCounts) -> Result<(), PlanError> {
-        let limit = self.ring.replicas_limit();
+        let limit = self.ring.configured_replicas_max();
         for (site, count) in counts.iter() {
             let nodes = self.ring.members_in_site(site).count();
             let scope = if self.ring.has_several_sites() {
@@ -149,10 +149,12 @@ impl AppliedChanges {
                 "the ring already has the maximum number of placements".to_owned(),
             )
         };
-        Placement::rule_ids().find(is_free).ok_or_else(full)
+        Placement::ids_reserved_for_rules()
+            .find(is_free)
+            .ok_or_else(full)
     }
 
-    fn define_placement(&mut self, name: &str, counts: &SiteCounts) -> Result<(), PlanError> {
+    fn define_named_placement(&mut self, name: &str, counts: &SiteCounts) -> Result<(), PlanError> {
         check_name(name).map_err(|error| PlanError::InvalidSetting(error.to_string()))?;
         self.check_replica_counts(counts)?;
         if self.ring.placement_by_name(name).is_none() {
@@ -191,7 +193,7 @@ impl AppliedChanges {
             Target::Replicas(0) => Err("n must be at least 1".to_owned()),
             Target::Replicas(n) => Ok(PlacementRule {
                 name: String::new(),
-                counts: SiteCounts::single_site(self.ring.home_site(), *n),
+                counts: SiteCounts::single_site(self.ring.default_bucket_site(), *n),
             }),
         };
         let rule = rule.map_err(PlanError::InvalidSetting)?;
@@ -200,7 +202,7 @@ impl AppliedChanges {
     }
 
     /// Moves the buckets `names` from the placement `from` to `rule`, allocating a new id if necessary.
-    fn change_placement(
+    fn move_buckets_to_placement(
         &mut self,
         from: Placement,
         rule: PlacementRule,
@@ -208,7 +210,7 @@ impl AppliedChanges {
     ) -> Result<(), PlanError> {
         let plain = from.as_replication_factor().map(|n| PlacementRule {
             name: String::new(),
-            counts: SiteCounts::single_site(self.old.home_site(), n),
+            counts: SiteCounts::single_site(self.old.default_bucket_site(), n),
         });
         let Some(before) = plain.clone().or_else(|| self.old.rules.get(&from).cloned()) else {
             return Ok(());

@@ -11,7 +11,7 @@ use std::{
 };
 
 use crate::{
-    apply_changes::{AppliedChanges, BucketPlacements, PlanError},
+    apply_changes::{BucketPlacements, PlanError, ResultingRingAndPlacements},
     cluster_config::ClusterConfig,
     ids::{NodeId, NodeUuid},
     partition::Partition,
@@ -65,13 +65,13 @@ pub struct ChangePlan {
 impl ChangePlan {
     /// True if so many members of the old ring are declared dead that no majority can agree on the plan.
     #[must_use]
-    pub fn needs_force(&self, old: &Ring) -> bool {
+    pub fn declares_majority_dead(&self, old: &Ring) -> bool {
         is_majority_dead(&self.dead, old)
     }
 
     /// Returns the configuration that starts this ring change. `stable` is the one it was planned from.
     #[must_use]
-    pub fn starting_config(
+    pub fn config_that_begins_change(
         self,
         stable: &ClusterConfig,
         note: String,
@@ -79,7 +79,7 @@ impl ChangePlan {
     ) -> ClusterConfig {
         ClusterConfig {
             old_ring: Some(self.old),
-            ..stable.begin_change(self.ring, self.dead, note, uuid)
+            ..stable.begin_ring_change(self.ring, self.dead, note, uuid)
         }
     }
 
@@ -100,12 +100,12 @@ impl ChangePlan {
         if staged.base_epoch() != config.epoch || staged.changes().next().is_none() {
             return Err(PlanError::NothingStaged);
         }
-        let AppliedChanges {
+        let ResultingRingAndPlacements {
             old,
             ring,
             dead,
             buckets,
-        } = AppliedChanges::new(config, staged, buckets.into())?;
+        } = ResultingRingAndPlacements::new(config, staged, buckets.into())?;
         let mut bytes = ring.to_bytes();
         bytes.extend(old.hash().to_le_bytes());
         for node in &dead {
@@ -117,7 +117,7 @@ impl ChangePlan {
         let names: BTreeSet<&str> = old.sites().chain(ring.sites()).collect();
         let sites: Vec<_> = names
             .into_iter()
-            .map(|site| SiteChange {
+            .map(|site| SiteBeforeAndAfter {
                 before: SiteReplicas::new(&old, site, &used),
                 after: SiteReplicas::new(&ring, site, &used),
             })
@@ -126,9 +126,13 @@ impl ChangePlan {
             .iter()
             .flat_map(|site| site.replica_moves(&used))
             .collect();
-        let replica_count = sites.iter().map(|site| site.after.replica_count()).sum();
-        let worst =
-            |imbalance: fn(&SiteChange<'_>) -> f64| sites.iter().map(imbalance).fold(0.0, f64::max);
+        let replica_count = sites
+            .iter()
+            .map(|site| site.after.total_replicas_in_site())
+            .sum();
+        let worst = |imbalance: fn(&SiteBeforeAndAfter<'_>) -> f64| {
+            sites.iter().map(imbalance).fold(0.0, f64::max)
+        };
         let mut warnings: Vec<_> = sites
             .iter()
             .flat_map(|site| site.after.warnings())
@@ -136,17 +140,20 @@ impl ChangePlan {
         warnings.extend(data_loss_warnings(config, &dead));
         Ok(Self {
             imbalance: (
-                worst(|site| site.before.imbalance()),
-                worst(|site| site.after.imbalance()),
+                worst(|site| site.before.max_to_mean_replica_ratio()),
+                worst(|site| site.after.max_to_mean_replica_ratio()),
             ),
             moved_share: ratio(moves.len() as u64, replica_count),
             min_moved_share: ratio(
-                sites.iter().map(|site| site.min_moves(&used)).sum(),
+                sites
+                    .iter()
+                    .map(|site| site.replica_moves_lower_bound(&used))
+                    .sum(),
                 replica_count,
             ),
             replicas_per_node: sites
                 .iter()
-                .flat_map(SiteChange::replicas_per_node)
+                .flat_map(SiteBeforeAndAfter::replicas_per_node)
                 .collect(),
             under_replicated: sites.iter().any(|site| site.after.is_under_replicated()),
             warnings,
@@ -208,12 +215,12 @@ impl<'a> SiteReplicas<'a> {
             .map(move |one| (one, Token::new(*all.token_range(one).start())))
     }
 
-    fn owner_count(self) -> usize {
+    fn owners_per_partition(self) -> usize {
         self.owners(Token::new(0)).len()
     }
 
-    fn replica_count(self) -> u64 {
-        u64::from(self.ring.partitions().count()) * self.owner_count() as u64
+    fn total_replicas_in_site(self) -> u64 {
+        u64::from(self.ring.partitions().count()) * self.owners_per_partition() as u64
     }
 
     /// Returns the weight of each zone.
@@ -226,12 +233,15 @@ impl<'a> SiteReplicas<'a> {
     }
 
     /// Returns the fullest node's replicas per unit of weight, divided by the mean; zero without replicas.
-    fn imbalance(self) -> f64 {
+    fn max_to_mean_replica_ratio(self) -> f64 {
         let mut replica_counts: BTreeMap<NodeId, u64> = BTreeMap::new();
         for node in self.partitions().flat_map(|(_, token)| self.owners(token)) {
             *replica_counts.entry(*node).or_default() += 1;
         }
-        let mean = ratio(self.replica_count(), self.zone_weights().values().sum());
+        let mean = ratio(
+            self.total_replicas_in_site(),
+            self.zone_weights().values().sum(),
+        );
         let members = self.ring.members_in_site(self.site);
         let full = members.filter_map(|member| {
             Some(ratio(*replica_counts.get(&member.id)?, member.weight.into()) / mean)
@@ -244,9 +254,9 @@ impl<'a> SiteReplicas<'a> {
     fn fair_replicas_per_zone(self) -> BTreeMap<&'a str, (u64, u64)> {
         let mut uncapped = self.zone_weights();
         let partition_count = u64::from(self.ring.partitions().count());
-        let capped = self.owner_count() <= uncapped.len();
+        let capped = self.owners_per_partition() <= uncapped.len();
         let mut shares = BTreeMap::new();
-        let mut left = self.replica_count();
+        let mut left = self.total_replicas_in_site();
         loop {
             let weights: u64 = uncapped.values().sum();
             let full =
@@ -297,15 +307,15 @@ impl<'a> SiteReplicas<'a> {
 }
 
 /// One site before and after the change. Partitions are those of the new ring.
-struct SiteChange<'a> {
+struct SiteBeforeAndAfter<'a> {
     before: SiteReplicas<'a>,
     after: SiteReplicas<'a>,
 }
 
-impl SiteChange<'_> {
+impl SiteBeforeAndAfter<'_> {
     /// Returns the old replicas that need no data transfer. If a placement's replica count grows, the added
     /// owners are excluded: they must receive its buckets even if they already store other buckets.
-    fn retained_replicas(&self, used: &BTreeSet<Placement>) -> SiteReplicas<'_> {
+    fn replicas_needing_no_transfer(&self, used: &BTreeSet<Placement>) -> SiteReplicas<'_> {
         let counts = used.iter().map(|id| {
             [self.before, self.after]
                 .map(|share| SiteReplicas::new(share.ring, share.site, &[*id].into()).replicas)
@@ -321,7 +331,7 @@ impl SiteChange<'_> {
 
     fn replica_moves(&self, used: &BTreeSet<Placement>) -> Vec<ReplicaMove> {
         let mut moves = Vec::new();
-        let retained = self.retained_replicas(used);
+        let retained = self.replicas_needing_no_transfer(used);
         for (partition, token) in self.after.partitions() {
             let before = retained.owners(token);
             let after = self.after.owners(token);
@@ -369,7 +379,7 @@ impl SiteChange<'_> {
 
     /// A lower bound of the replicas that must move: the nodes whose fair share grows must receive the
     /// difference.
-    fn min_moves(&self, used: &BTreeSet<Placement>) -> u64 {
+    fn replica_moves_lower_bound(&self, used: &BTreeSet<Placement>) -> u64 {
         let replicas_per_node = self.replicas_per_node();
         let shares = self.after.fair_replicas_per_zone();
         let ring = self.after.ring;
@@ -385,21 +395,24 @@ impl SiteChange<'_> {
             // at most once. So cap its fair number at the number that it really gets.
             fair.min(after).saturating_sub(before)
         });
-        let added = self
-            .after
-            .replica_count()
-            .saturating_sub(self.retained_replicas(used).replica_count());
-        deficits.sum::<u64>().max(self.zone_conflicts()).max(added)
+        let added = self.after.total_replicas_in_site().saturating_sub(
+            self.replicas_needing_no_transfer(used)
+                .total_replicas_in_site(),
+        );
+        deficits
+            .sum::<u64>()
+            .max(self.count_same_zone_replicas())
+            .max(added)
     }
 
     /// Counts the replicas that must move because they share a zone in the new ring, although other
     /// zones hold no replica of their partition.
-    fn zone_conflicts(&self) -> u64 {
+    fn count_same_zone_replicas(&self) -> u64 {
         let zones = self
             .after
             .zone_weights()
             .len()
-            .min(self.after.owner_count());
+            .min(self.after.owners_per_partition());
         let deficits = self.after.partitions().map(|(_, token)| {
             let retained = self
                 .before

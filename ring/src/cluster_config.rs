@@ -11,7 +11,7 @@ use std::{collections::BTreeMap, io::Cursor};
 
 use crate::{
     cluster_version::{ClusterVersion, UpgradeNotFinalized},
-    codec::{RingDecodeError, put_text, take_array, take_text},
+    codec::{RingDecodeError, decode_string, encode_string, take_array},
     ids::{NodeId, NodeUuid, RingEpoch},
     member::Member,
     ring::{MEMBERS_MAX, Ring},
@@ -19,15 +19,15 @@ use crate::{
 };
 
 const MAGIC: &[u8; 4] = b"QDCR";
-const FORMAT: u16 = 4;
+const ENCODING_VERSION: u16 = 4;
 /// The encoding used at cluster version 1, which has no cluster version field.
-const FORMAT_V1: u16 = 3;
+const ENCODING_AT_CLUSTER_V1: u16 = 3;
 /// Maximum length of a configuration's `note` in bytes.
 pub const NOTE_BYTES_MAX: usize = 1_000;
 /// Maximum length of a configuration's encoded bucket catalogue in bytes.
-pub const BUCKETS_BYTES_MAX: usize = 1 << 20;
+pub const BUCKET_CATALOGUE_BYTES_MAX: usize = 1 << 20;
 /// Maximum length of a configuration's encoded access rules in bytes.
-const ACCESS_BYTES_MAX: usize = 1 << 20;
+const ACCESS_RULES_BYTES_MAX: usize = 1 << 20;
 /// The highest valid epoch. Epochs form the upper half of other 64-bit numbers, which must not overflow.
 const EPOCH_MAX: u64 = 1 << 31;
 
@@ -77,7 +77,7 @@ impl std::fmt::Display for Phase {
 /// A member that votes on the next cluster configuration, and the id of the data directory with which
 /// it may vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Voter {
+pub struct ConfigVoter {
     /// The member.
     pub node: NodeId,
     /// The id of the member's data directory: [`NodeUuid::ANY`] until a directory is registered, and
@@ -87,7 +87,7 @@ pub struct Voter {
 
 /// A record of the data directories and placements that have been removed from one site.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct SiteRemovalHistory {
+pub struct RemovalsFromSite {
     /// How many data directories no longer serve reads, because they were lost or their node was removed.
     pub retired_directories: u64,
     /// The last epoch in which the site was removed from a placement; zero if it never was.
@@ -111,11 +111,11 @@ pub struct ClusterConfig {
     /// The old ring during a change; in a stable configuration the previous ring, if any.
     pub old_ring: Option<Ring>,
     /// The members that vote on the next configuration, ordered by node id.
-    pub voters: Vec<Voter>,
+    pub voters: Vec<ConfigVoter>,
     /// During a ring change, the members that are in only one of the two rings, ordered by node.
     /// Paxos on the keys of strong buckets needs them in both `Moving` and `Switched`, but `voters`
     /// has each in only one of these phases.
-    pub joining_or_leaving: Vec<Voter>,
+    pub joining_or_leaving: Vec<ConfigVoter>,
     /// Members that the operator has declared permanently dead. A ring change does not wait for them.
     pub dead: Vec<NodeId>,
     /// The nodes that were declared dead and have not rejoined, oldest first. Members reject these nodes.
@@ -123,7 +123,7 @@ pub struct ClusterConfig {
     pub removed: Vec<NodeId>,
     /// The removals in each site so far. Change feeds use them to detect removals that happened while a
     /// consumer was disconnected.
-    pub history: BTreeMap<String, SiteRemovalHistory>,
+    pub history: BTreeMap<String, RemovalsFromSite>,
     /// A human-readable description of the change, including who forced it, if it was forced.
     pub note: String,
     /// The cluster's buckets, encoded by the node; empty until the first change of a bucket.
@@ -147,7 +147,7 @@ impl ClusterConfig {
             previous_hash: 0,
             phase: Phase::Stable,
             base_epoch: ring.epoch(),
-            voters: voters(&ring, &[], |_| NodeUuid::ANY),
+            voters: voters_for_ring(&ring, &[], |_| NodeUuid::ANY),
             joining_or_leaving: Vec::new(),
             ring,
             old_ring: None,
@@ -166,7 +166,7 @@ impl ClusterConfig {
     /// # Errors
     ///
     /// If it is too old, unless this is the [initial](Self::initial) configuration.
-    pub fn check_version(&self) -> Result<(), UpgradeNotFinalized> {
+    pub fn check_upgrade_finalized(&self) -> Result<(), UpgradeNotFinalized> {
         if self.previous_hash != 0 && self.version < ClusterVersion::OLDEST {
             return Err(UpgradeNotFinalized);
         }
@@ -175,7 +175,7 @@ impl ClusterConfig {
 
     /// Returns the next configuration, which begins a ring change to `ring` in phase `Moving`.
     #[must_use]
-    pub fn begin_change(
+    pub fn begin_ring_change(
         &self,
         ring: Ring,
         dead: Vec<NodeId>,
@@ -183,7 +183,11 @@ impl ClusterConfig {
         uuid: impl Fn(NodeId) -> NodeUuid,
     ) -> Self {
         let old = self.ring.clone();
-        let voters_of = |ring| voters(ring, &dead, |node| self.next_data_dir_id(node, &uuid));
+        let voters_of = |ring| {
+            voters_for_ring(ring, &dead, |node| {
+                self.data_dir_id_in_next_config(node, &uuid)
+            })
+        };
         let mut joining_or_leaving = [voters_of(&old), voters_of(&ring)].concat();
         joining_or_leaving
             .retain(|voter| old.member(voter.node).is_none() || ring.member(voter.node).is_none());
@@ -203,31 +207,35 @@ impl ClusterConfig {
     #[must_use]
     pub fn switch_reads_to_new_ring(&self, uuid: impl Fn(NodeId) -> NodeUuid) -> Self {
         let next = self.next_epoch_config(Phase::Switched, self.note.clone());
-        let voters = voters(&next.ring, &next.dead, |node| {
-            self.next_data_dir_id(node, &uuid)
+        let voters = voters_for_ring(&next.ring, &next.dead, |node| {
+            self.data_dir_id_in_next_config(node, &uuid)
         });
         self.record_departures(Self { voters, ..next })
     }
 
     /// Returns the configuration that completes a ring change, after which only the new ring is used.
     #[must_use]
-    pub fn complete_change(&self, uuid: impl Fn(NodeId) -> NodeUuid) -> Self {
+    pub fn complete_ring_change(&self, uuid: impl Fn(NodeId) -> NodeUuid) -> Self {
         let next = self.next_epoch_config(Phase::Stable, self.note.clone());
-        let voters = voters(&next.ring, &[], |node| self.next_data_dir_id(node, &uuid));
+        let voters = voters_for_ring(&next.ring, &[], |node| {
+            self.data_dir_id_in_next_config(node, &uuid)
+        });
         self.record_departures(Self { voters, ..next })
     }
 
     /// Returns the configuration that aborts a ring change and reverts to the old ring. Returns `None` unless
     /// the phase is `Moving`.
     #[must_use]
-    pub fn abort_change(&self, uuid: impl Fn(NodeId) -> NodeUuid) -> Option<Self> {
+    pub fn abort_ring_change(&self, uuid: impl Fn(NodeId) -> NodeUuid) -> Option<Self> {
         let old = self
             .old_ring
             .clone()
             .filter(|_| self.phase == Phase::Moving)?;
         let next = self.next_epoch_config(Phase::Stable, format!("{}; aborted", self.note));
         Some(self.record_departures(Self {
-            voters: voters(&old, &[], |node| self.next_data_dir_id(node, &uuid)),
+            voters: voters_for_ring(&old, &[], |node| {
+                self.data_dir_id_in_next_config(node, &uuid)
+            }),
             old_ring: Some(next.ring.clone()),
             ring: old,
             dead: Vec::new(),
@@ -240,9 +248,9 @@ impl ClusterConfig {
     #[must_use]
     pub fn abort_or_complete_change(&self, uuid: impl Fn(NodeId) -> NodeUuid) -> Self {
         match self.phase {
-            Phase::Switched => self.complete_change(uuid),
+            Phase::Switched => self.complete_ring_change(uuid),
             Phase::Stable | Phase::Moving => {
-                self.abort_change(uuid).unwrap_or_else(|| self.clone())
+                self.abort_ring_change(uuid).unwrap_or_else(|| self.clone())
             }
         }
     }
@@ -264,7 +272,7 @@ impl ClusterConfig {
 
     /// Returns the next configuration, which records the id of each given member's data directory.
     #[must_use]
-    pub fn with_data_dir_ids(&self, directories: &[Voter], note: String) -> Self {
+    pub fn with_data_dir_ids(&self, directories: &[ConfigVoter], note: String) -> Self {
         let mut next = self.next_epoch_config(self.phase, note);
         for voter in next.voters.iter_mut().chain(&mut next.joining_or_leaving) {
             if let Some(registered) = directories
@@ -297,7 +305,7 @@ impl ClusterConfig {
 
     /// Returns the next configuration, which raises the cluster version. A running ring change continues.
     #[must_use]
-    pub fn with_version(&self, version: ClusterVersion) -> Self {
+    pub fn with_cluster_version(&self, version: ClusterVersion) -> Self {
         Self {
             version: version.max(self.version),
             ..self.next_epoch_config(self.phase, self.note.clone())
@@ -328,7 +336,11 @@ impl ClusterConfig {
 
     /// Returns the id of a member's data directory for the next configuration. A registered id
     /// stays, since only a rebuild may change it. A member without an id gets `uuid(node)`.
-    fn next_data_dir_id(&self, node: NodeId, uuid: &impl Fn(NodeId) -> NodeUuid) -> NodeUuid {
+    fn data_dir_id_in_next_config(
+        &self,
+        node: NodeId,
+        uuid: &impl Fn(NodeId) -> NodeUuid,
+    ) -> NodeUuid {
         self.data_dir_id_for_strong_keys(node)
             .unwrap_or_else(|| uuid(node))
     }
@@ -342,11 +354,12 @@ impl ClusterConfig {
             .retain(|node| next.ring.member(*node).is_none());
         let excess = next.removed.len().saturating_sub(MEMBERS_MAX);
         next.removed.drain(..excess);
-        let is_retired = |voter: &&Voter| match (voter.uuid, next.member_data_dir_id(voter.node)) {
-            (NodeUuid::NONE, _) => false,
-            (_, None | Some(NodeUuid::NONE)) => true,
-            (before, Some(after)) => before != after && before != NodeUuid::ANY,
-        };
+        let is_retired =
+            |voter: &&ConfigVoter| match (voter.uuid, next.member_data_dir_id(voter.node)) {
+                (NodeUuid::NONE, _) => false,
+                (_, None | Some(NodeUuid::NONE)) => true,
+                (before, Some(after)) => before != after && before != NodeUuid::ANY,
+            };
         let retired: Vec<_> = self
             .voters
             .iter()
@@ -436,7 +449,7 @@ impl ClusterConfig {
 
     /// True if the last ring change may give the token different owners.
     #[must_use]
-    pub fn changes_owners(&self, token: Token) -> bool {
+    pub fn may_change_token_owners(&self, token: Token) -> bool {
         self.old_ring
             .as_ref()
             .is_some_and(|old| !old.has_same_owners(&self.ring, token))
@@ -445,14 +458,14 @@ impl ClusterConfig {
     /// True if a request that was routed with the ring of `epoch` may still be executed for this
     /// token. Within one ring change, older epochs stay valid for tokens whose owners do not change.
     #[must_use]
-    pub fn accepts_epoch(&self, epoch: RingEpoch, token: Token) -> bool {
+    pub fn accepts_request_epoch(&self, epoch: RingEpoch, token: Token) -> bool {
         self.oldest_valid_epoch(token) <= epoch
     }
 
     /// Returns the oldest ring epoch that is still accepted in a request for this token.
     #[must_use]
     pub fn oldest_valid_epoch(&self, token: Token) -> RingEpoch {
-        if self.changes_owners(token) {
+        if self.may_change_token_owners(token) {
             self.epoch
         } else {
             self.base_epoch.min(self.epoch)
@@ -463,7 +476,7 @@ impl ClusterConfig {
     /// that adopts it must not acknowledge such writes if they are still in progress.
     #[must_use]
     pub fn fences_older_epochs(&self, token: Token) -> bool {
-        self.base_epoch == self.epoch || self.changes_owners(token)
+        self.base_epoch == self.epoch || self.may_change_token_owners(token)
     }
 
     /// Looks a member up in the current and the old ring.
@@ -487,7 +500,7 @@ impl ClusterConfig {
 
     /// True if `node`, running on the data directory `uuid`, may vote on the next epoch.
     #[must_use]
-    pub fn may_vote(&self, node: NodeId, uuid: NodeUuid) -> bool {
+    pub fn may_vote_on_next_config(&self, node: NodeId, uuid: NodeUuid) -> bool {
         let registered = self.member_data_dir_id(node);
         registered.is_some_and(|registered| registered == uuid || registered == NodeUuid::ANY)
     }
@@ -512,9 +525,9 @@ impl ClusterConfig {
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut out = MAGIC.to_vec();
         if self.version == ClusterVersion::V1 {
-            out.extend(FORMAT_V1.to_le_bytes());
+            out.extend(ENCODING_AT_CLUSTER_V1.to_le_bytes());
         } else {
-            out.extend(FORMAT.to_le_bytes());
+            out.extend(ENCODING_VERSION.to_le_bytes());
             out.extend(self.version.get().to_le_bytes());
         }
         out.extend(self.epoch.get().to_le_bytes());
@@ -537,13 +550,13 @@ impl ClusterConfig {
             out.extend(length_prefix(bytes.len()).to_le_bytes());
             out.extend(bytes);
         }
-        put_voters(&mut out, &self.voters);
-        put_nodes(&mut out, &self.dead);
-        put_nodes(&mut out, &self.removed);
-        put_voters(&mut out, &self.joining_or_leaving);
+        encode_voters(&mut out, &self.voters);
+        encode_node_ids(&mut out, &self.dead);
+        encode_node_ids(&mut out, &self.removed);
+        encode_voters(&mut out, &self.joining_or_leaving);
         out.extend(length_prefix(self.history.len()).to_le_bytes());
         for (site, history) in &self.history {
-            put_text(&mut out, site);
+            encode_string(&mut out, site);
             out.extend(history.retired_directories.to_le_bytes());
             out.extend(history.vacated_epoch.get().to_le_bytes());
         }
@@ -578,18 +591,18 @@ impl ClusterConfig {
             .map_err(|_| RingDecodeError::Corrupt)?;
         let buckets = take_length_prefixed(&mut rest)?;
         let access = take_length_prefixed(&mut rest)?;
-        let voters = take_voters(&mut rest, MEMBERS_MAX)?;
-        let dead = take_nodes(&mut rest)?;
-        let removed = take_nodes(&mut rest)?;
-        let joining_or_leaving = take_voters(&mut rest, 2 * MEMBERS_MAX)?;
+        let voters = decode_voters(&mut rest, MEMBERS_MAX)?;
+        let dead = decode_node_ids(&mut rest)?;
+        let removed = decode_node_ids(&mut rest)?;
+        let joining_or_leaving = decode_voters(&mut rest, 2 * MEMBERS_MAX)?;
         let mut history = BTreeMap::new();
-        for _ in 0..take_count(&mut rest, usize::MAX)? {
-            let site = take_text(&mut rest)?;
+        for _ in 0..decode_list_length(&mut rest, usize::MAX)? {
+            let site = decode_string(&mut rest)?;
             let retired_directories = u64::from_le_bytes(take_array(&mut rest)?);
             let vacated_epoch = RingEpoch::new(u64::from_le_bytes(take_array(&mut rest)?));
             history.insert(
                 site.to_owned(),
-                SiteRemovalHistory {
+                RemovalsFromSite {
                     retired_directories,
                     vacated_epoch,
                 },
@@ -600,8 +613,8 @@ impl ClusterConfig {
             .as_ref()
             .is_some_and(|old_ring| old_ring.seed() != ring.seed());
         let is_too_long = text.len() > NOTE_BYTES_MAX
-            || buckets.len() > BUCKETS_BYTES_MAX
-            || access.len() > ACCESS_BYTES_MAX;
+            || buckets.len() > BUCKET_CATALOGUE_BYTES_MAX
+            || access.len() > ACCESS_RULES_BYTES_MAX;
         if !rest.is_empty()
             || lacks_old_ring
             || has_other_seed
@@ -633,8 +646,8 @@ impl ClusterConfig {
 /// Reads the format of a configuration and its cluster version.
 fn decode_format_and_version(rest: &mut &[u8]) -> Result<ClusterVersion, RingDecodeError> {
     match u16::from_le_bytes(take_array(rest)?) {
-        FORMAT_V1 => Ok(ClusterVersion::V1),
-        FORMAT => match ClusterVersion::new(u16::from_le_bytes(take_array(rest)?)) {
+        ENCODING_AT_CLUSTER_V1 => Ok(ClusterVersion::V1),
+        ENCODING_VERSION => match ClusterVersion::new(u16::from_le_bytes(take_array(rest)?)) {
             version if version <= ClusterVersion::V1 => Err(RingDecodeError::Corrupt),
             version if version > ClusterVersion::NEWEST => {
                 Err(RingDecodeError::NewerVersion(version))
@@ -645,11 +658,15 @@ fn decode_format_and_version(rest: &mut &[u8]) -> Result<ClusterVersion, RingDec
     }
 }
 
-fn voters(ring: &Ring, dead: &[NodeId], uuid: impl Fn(NodeId) -> NodeUuid) -> Vec<Voter> {
+fn voters_for_ring(
+    ring: &Ring,
+    dead: &[NodeId],
+    uuid: impl Fn(NodeId) -> NodeUuid,
+) -> Vec<ConfigVoter> {
     let alive = ring.members().iter().map(|member| member.id);
     let alive = alive.filter(|node| !dead.contains(node));
     alive
-        .map(|node| Voter {
+        .map(|node| ConfigVoter {
             node,
             uuid: uuid(node),
         })
@@ -660,22 +677,22 @@ fn length_prefix(length: usize) -> u32 {
     u32::try_from(length).expect("rings and lists are bounded")
 }
 
-fn put_nodes(out: &mut Vec<u8>, nodes: &[NodeId]) {
+fn encode_node_ids(out: &mut Vec<u8>, nodes: &[NodeId]) {
     out.extend(length_prefix(nodes.len()).to_le_bytes());
     for node in nodes {
         out.extend(node.get().to_le_bytes());
     }
 }
 
-fn take_nodes(rest: &mut &[u8]) -> Result<Vec<NodeId>, RingDecodeError> {
+fn decode_node_ids(rest: &mut &[u8]) -> Result<Vec<NodeId>, RingDecodeError> {
     let mut nodes = Vec::new();
-    for _ in 0..take_count(rest, MEMBERS_MAX)? {
+    for _ in 0..decode_list_length(rest, MEMBERS_MAX)? {
         nodes.push(NodeId::new(u64::from_le_bytes(take_array(rest)?)));
     }
     Ok(nodes)
 }
 
-fn put_voters(out: &mut Vec<u8>, voters: &[Voter]) {
+fn encode_voters(out: &mut Vec<u8>, voters: &[ConfigVoter]) {
     out.extend(length_prefix(voters.len()).to_le_bytes());
     for voter in voters {
         out.extend(voter.node.get().to_le_bytes());
@@ -683,17 +700,17 @@ fn put_voters(out: &mut Vec<u8>, voters: &[Voter]) {
     }
 }
 
-fn take_voters(rest: &mut &[u8], max: usize) -> Result<Vec<Voter>, RingDecodeError> {
+fn decode_voters(rest: &mut &[u8], max: usize) -> Result<Vec<ConfigVoter>, RingDecodeError> {
     let mut voters = Vec::new();
-    for _ in 0..take_count(rest, max)? {
+    for _ in 0..decode_list_length(rest, max)? {
         let node = NodeId::new(u64::from_le_bytes(take_array(rest)?));
         let uuid = NodeUuid::new(u128::from_le_bytes(take_array(rest)?));
-        voters.push(Voter { node, uuid });
+        voters.push(ConfigVoter { node, uuid });
     }
     Ok(voters)
 }
 
-fn take_count(rest: &mut &[u8], max: usize) -> Result<usize, RingDecodeError> {
+fn decode_list_length(rest: &mut &[u8], max: usize) -> Result<usize, RingDecodeError> {
     let count = u32::from_le_bytes(take_array(rest)?) as usize;
     if count > max {
         return Err(RingDecodeError::Corrupt);

@@ -53,13 +53,13 @@ impl Ring {
         let count = u16::try_from(self.members.len()).expect("at most a thousand members");
         out.extend(count.to_le_bytes());
         for member in &self.members {
-            put_member(&mut out, member);
+            encode_member(&mut out, member);
         }
-        put_text(&mut out, &self.home_site);
+        encode_string(&mut out, &self.home_site);
         out.push(u8::try_from(self.rules.len()).expect("each has an id of one byte"));
         for (placement, rule) in &self.rules {
             out.push(placement.id());
-            put_text(&mut out, &rule.name);
+            encode_string(&mut out, &rule.name);
             encode_replica_counts(&mut out, &rule.counts);
         }
         for node in self.tables.iter().flat_map(|table| &table.lists) {
@@ -105,14 +105,14 @@ impl Ring {
         let partitions = partitions.ok_or(RingDecodeError::Corrupt)?;
         let [replicas_max] = take_array(&mut rest)?;
         let previous_hash = u128::from_le_bytes(take_array(&mut rest)?);
-        let members = take_members(&mut rest)?;
-        let home_site = take_text(&mut rest)?.to_owned();
+        let members = decode_members(&mut rest)?;
+        let home_site = decode_string(&mut rest)?.to_owned();
         let mut rules = BTreeMap::new();
         for _ in 0..u8::from_le_bytes(take_array(&mut rest)?) {
             let placement = Placement::from_id(u8::from_le_bytes(take_array(&mut rest)?));
-            let name = take_text(&mut rest)?.to_owned();
+            let name = decode_string(&mut rest)?.to_owned();
             let counts = decode_replica_counts(&mut rest)?;
-            if !Placement::rule_ids().any(|known| known == placement) {
+            if !Placement::ids_reserved_for_rules().any(|known| known == placement) {
                 return Err(RingDecodeError::Corrupt);
             }
             rules.insert(placement, PlacementRule { name, counts });
@@ -156,23 +156,23 @@ impl Ring {
     }
 }
 
-pub(crate) fn put_text(out: &mut Vec<u8>, text: &str) {
+pub(crate) fn encode_string(out: &mut Vec<u8>, text: &str) {
     out.push(u8::try_from(text.len()).expect("names and addresses are checked"));
     out.extend(text.as_bytes());
 }
 
-pub(crate) fn put_member(out: &mut Vec<u8>, member: &Member) {
+pub(crate) fn encode_member(out: &mut Vec<u8>, member: &Member) {
     for text in [&member.name, &member.address, &member.site, &member.zone] {
-        put_text(out, text);
+        encode_string(out, text);
     }
     out.extend(member.weight.to_le_bytes());
 }
 
-pub(crate) fn take_member(rest: &mut &[u8]) -> Result<Member, RingDecodeError> {
-    let name = take_text(rest)?;
-    let address = take_text(rest)?;
-    let site = take_text(rest)?;
-    let zone = take_text(rest)?;
+pub(crate) fn decode_member(rest: &mut &[u8]) -> Result<Member, RingDecodeError> {
+    let name = decode_string(rest)?;
+    let address = decode_string(rest)?;
+    let site = decode_string(rest)?;
+    let zone = decode_string(rest)?;
     let weight = u32::from_le_bytes(take_array(rest)?);
     Ok(Member::new(name, address, zone, weight)?.with_site(site)?)
 }
@@ -204,7 +204,7 @@ pub(crate) fn take_array<const N: usize>(bytes: &mut &[u8]) -> Result<[u8; N], R
     Ok(*head)
 }
 
-pub(crate) fn take_text<'a>(bytes: &mut &'a [u8]) -> Result<&'a str, RingDecodeError> {
+pub(crate) fn decode_string<'a>(bytes: &mut &'a [u8]) -> Result<&'a str, RingDecodeError> {
     let [length] = take_array(bytes)?;
     let (head, tail) = bytes
         .split_at_checked(usize::from(length))
@@ -213,14 +213,14 @@ pub(crate) fn take_text<'a>(bytes: &mut &'a [u8]) -> Result<&'a str, RingDecodeE
     std::str::from_utf8(head).map_err(|_| RingDecodeError::Corrupt)
 }
 
-fn take_members(rest: &mut &[u8]) -> Result<Vec<Member>, RingDecodeError> {
+fn decode_members(rest: &mut &[u8]) -> Result<Vec<Member>, RingDecodeError> {
     let count = usize::from(u16::from_le_bytes(take_array(rest)?));
     if count > MEMBERS_MAX {
         return Err(RingDecodeError::Corrupt);
     }
     let mut members: Vec<Member> = Vec::with_capacity(count);
     for _ in 0..count {
-        let member = take_member(rest)?;
+        let member = decode_member(rest)?;
         if members.last().is_some_and(|last| member.id <= last.id) {
             return Err(RingDecodeError::Corrupt);
         }

@@ -87,14 +87,14 @@ impl fmt::Display for NodeUuid {
         // contains a directory id.
         let mut text = [0; 32];
         for (pair, byte) in text.chunks_exact_mut(2).zip(self.0.to_be_bytes()) {
-            pair[0] = HEX[usize::from(byte >> 4)];
-            pair[1] = HEX[usize::from(byte & 15)];
+            pair[0] = HEX_DIGITS[usize::from(byte >> 4)];
+            pair[1] = HEX_DIGITS[usize::from(byte & 15)];
         }
         f.write_str(std::str::from_utf8(&text).expect("hex digits are ASCII"))
     }
 }
 
-const HEX: &[u8; 16] = b"0123456789abcdef";
+const HEX_DIGITS: &[u8; 16] = b"0123456789abcdef";
 
 /// The version number of the ring. The first ring of a cluster has epoch 1; the default, 0, means "no ring".
 #[derive(

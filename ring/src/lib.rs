@@ -62,7 +62,7 @@ mod token;
 pub use apply_changes::{BucketPlacements, PlanError};
 pub use change_plan::{ChangePlan, ReplicaMove};
 pub use cluster_config::{
-    BUCKETS_BYTES_MAX, ClusterConfig, NOTE_BYTES_MAX, Phase, SiteRemovalHistory, Voter,
+    BUCKET_CATALOGUE_BYTES_MAX, ClusterConfig, ConfigVoter, NOTE_BYTES_MAX, Phase, RemovalsFromSite,
 };
 pub use cluster_version::{ClusterVersion, UpgradeNotFinalized};
 pub use codec::RingDecodeError;
@@ -70,6 +70,6 @@ pub use ids::{NodeId, NodeUuid, RingEpoch};
 pub use member::{MAIN_SITE, Member, MemberError, NAME_BYTES_MAX, WEIGHT_MAX};
 pub use partition::{PARTITIONS_MAX, PARTITIONS_MIN, Partition, PartitionCount};
 pub use placement::{BadCounts, DEFAULT_PLACEMENT, Placement, PlacementRule, SiteCounts};
-pub use ring::{MEMBERS_MAX, Owners, Ring, RingError, SiteOwners};
+pub use ring::{KeyOwnersInSite, MEMBERS_MAX, Owners, Ring, RingError};
 pub use staged_changes::{Change, StagedChanges, Target};
 pub use token::Token;

@@ -23,13 +23,13 @@ pub(crate) struct WeightedNode {
 /// The preference list of each partition, with nodes given as indices.
 pub(crate) type PreferenceLists = Vec<Vec<usize>>;
 
-struct ReplicaCounts<'a> {
+struct ReplicaCountsPerNode<'a> {
     nodes: &'a [WeightedNode],
     /// `by_prefix[k][node]` counts the preference lists with `node` in their first k + 1 positions.
     by_prefix: Vec<Vec<u64>>,
 }
 
-impl<'a> ReplicaCounts<'a> {
+impl<'a> ReplicaCountsPerNode<'a> {
     fn new(nodes: &'a [WeightedNode], length: usize) -> Self {
         Self {
             nodes,
@@ -37,13 +37,13 @@ impl<'a> ReplicaCounts<'a> {
         }
     }
 
-    fn count_replica(&mut self, position: usize, node: usize) {
+    fn increment_replica_count(&mut self, position: usize, node: usize) {
         for prefix in &mut self.by_prefix[position..] {
             prefix[node] += 1;
         }
     }
 
-    fn uncount_replica(&mut self, position: usize, node: usize) {
+    fn decrement_replica_count(&mut self, position: usize, node: usize) {
         for prefix in &mut self.by_prefix[position..] {
             prefix[node] -= 1;
         }
@@ -55,8 +55,8 @@ impl<'a> ReplicaCounts<'a> {
             if let (Some(old), Some(new)) = pair
                 && old != new
             {
-                self.uncount_replica(position, *old);
-                self.count_replica(position, *new);
+                self.decrement_replica_count(position, *old);
+                self.increment_replica_count(position, *new);
             }
         }
     }
@@ -80,7 +80,7 @@ impl<'a> ReplicaCounts<'a> {
 
     /// Returns the least loaded node that may take `position` in `list`, preferably from a
     /// zone that the list lacks.
-    fn least_loaded(&self, position: usize, list: &[Option<usize>]) -> usize {
+    fn least_loaded_eligible_node(&self, position: usize, list: &[Option<usize>]) -> usize {
         let used: BTreeSet<usize> = list.iter().flatten().map(|n| self.nodes[*n].zone).collect();
         let free = (0..self.nodes.len()).filter(|node| !list.contains(&Some(*node)));
         let in_new_zone = free
@@ -99,13 +99,13 @@ pub(crate) fn initial_assignment(
     partitions: usize,
     length: usize,
 ) -> PreferenceLists {
-    let mut counts = ReplicaCounts::new(nodes, length);
+    let mut counts = ReplicaCountsPerNode::new(nodes, length);
     let mut lists = Vec::with_capacity(partitions);
     for _ in 0..partitions {
         let mut list = vec![None; length];
         for position in 0..length {
-            let node = counts.least_loaded(position, &list);
-            counts.count_replica(position, node);
+            let node = counts.least_loaded_eligible_node(position, &list);
+            counts.increment_replica_count(position, node);
             list[position] = Some(node);
         }
         lists.push(list.into_iter().flatten().collect());
@@ -115,19 +115,19 @@ pub(crate) fn initial_assignment(
 
 /// Adapts preference lists to new members with as few moves as possible. `old` contains `None`
 /// where a node has left, or where a list was shorter.
-pub(crate) fn reassign(
+pub(crate) fn reassign_with_fewest_moves(
     nodes: &[WeightedNode],
     old: Vec<Vec<Option<usize>>>,
     length: usize,
 ) -> PreferenceLists {
-    let mut counts = ReplicaCounts::new(nodes, length);
+    let mut counts = ReplicaCountsPerNode::new(nodes, length);
     let mut lists = old;
     // Count the replicas that stay on their nodes.
     for list in &mut lists {
         list.resize(length, None);
         for (position, node) in list.iter().enumerate() {
             if let Some(node) = node {
-                counts.count_replica(position, *node);
+                counts.increment_replica_count(position, *node);
             }
         }
     }
@@ -135,8 +135,8 @@ pub(crate) fn reassign(
     for list in &mut lists {
         for position in 0..length {
             if list[position].is_none() {
-                let node = counts.least_loaded(position, list);
-                counts.count_replica(position, node);
+                let node = counts.least_loaded_eligible_node(position, list);
+                counts.increment_replica_count(position, node);
                 list[position] = Some(node);
             }
         }
@@ -160,7 +160,7 @@ pub(crate) fn reassign(
 /// or else the least loaded node of a new zone.
 fn spread_across_zones(
     nodes: &[WeightedNode],
-    counts: &mut ReplicaCounts<'_>,
+    counts: &mut ReplicaCountsPerNode<'_>,
     list: &mut Vec<Option<usize>>,
 ) {
     for position in 1..list.len() {
@@ -181,7 +181,7 @@ fn spread_across_zones(
         let free = (0..nodes.len()).filter(in_new_zone);
         let best = behind.or_else(|| free.min_by(|a, b| counts.compare_load(position, *a, *b)));
         if let Some(node) = best {
-            let after = list_with_node_at(list, position, node);
+            let after = preference_list_with_node_at(list, position, node);
             counts.update_replica_counts(list, &after);
             *list = after;
         }
@@ -192,7 +192,7 @@ fn spread_across_zones(
 /// while that improves the balance.
 fn balance_replicas_at_position(
     nodes: &[WeightedNode],
-    counts: &mut ReplicaCounts<'_>,
+    counts: &mut ReplicaCountsPerNode<'_>,
     lists: &mut [Vec<Option<usize>>],
     position: usize,
 ) {
@@ -221,7 +221,7 @@ fn balance_replicas_at_position(
         match next_move {
             Some((donor, at)) => {
                 let before = lists[at].clone();
-                lists[at] = list_with_node_at(&before, position, recipient);
+                lists[at] = preference_list_with_node_at(&before, position, recipient);
                 counts.update_replica_counts(&before, &lists[at]);
                 assert_eq!(before[position], Some(donor));
             }
@@ -251,13 +251,13 @@ fn can_take_over_replica(
         let zones = list.iter().flatten().map(|node| nodes[*node].zone);
         zones.collect::<BTreeSet<_>>().len()
     };
-    let after = list_with_node_at(list, position, recipient);
+    let after = preference_list_with_node_at(list, position, recipient);
     (position + 1..=list.len()).all(|end| zones(&list[..end]) <= zones(&after[..end]))
 }
 
 /// Returns the list with node `recipient` at `position`. If `recipient` was further back, it swaps
 /// positions with the node that it displaces.
-fn list_with_node_at(
+fn preference_list_with_node_at(
     list: &[Option<usize>],
     position: usize,
     recipient: usize,

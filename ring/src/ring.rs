@@ -33,7 +33,7 @@ pub type Owners = SmallVec<[NodeId; 6]>;
 
 /// The nodes that own a key in one site.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SiteOwners<'a> {
+pub struct KeyOwnersInSite<'a> {
     /// The name of the site.
     pub site: &'a str,
     /// The configured number of replicas. `nodes` is shorter if the site has fewer members than that.
@@ -90,24 +90,24 @@ impl Ring {
     #[must_use]
     pub fn partition_owners(&self, partition: Partition, placement: Placement) -> Owners {
         let mut owners = Owners::new();
-        for site in self.site_owners(partition, placement) {
+        for site in self.partition_owners_by_site(partition, placement) {
             owners.extend_from_slice(site.nodes);
         }
         owners
     }
 
     /// Returns the owners of a partition in each site, in the placement's order of sites.
-    pub fn site_owners(
+    pub fn partition_owners_by_site(
         &self,
         partition: Partition,
         placement: Placement,
-    ) -> impl Iterator<Item = SiteOwners<'_>> {
+    ) -> impl Iterator<Item = KeyOwnersInSite<'_>> {
         self.replicas_per_site(placement)
             .filter_map(move |(site, replicas)| {
                 let nodes = self
                     .site_preference_lists(site)?
                     .preference_list(partition, replicas);
-                Some(SiteOwners {
+                Some(KeyOwnersInSite {
                     site,
                     replicas,
                     nodes,
@@ -155,7 +155,9 @@ impl Ring {
             previous_hash: 0,
             members,
             home_site: tables[0].site.clone(),
-            rules: Placement::rule_ids().zip(default_rule).collect(),
+            rules: Placement::ids_reserved_for_rules()
+                .zip(default_rule)
+                .collect(),
             tables,
         })
     }
@@ -165,11 +167,11 @@ impl Ring {
     /// # Errors
     ///
     /// If there are no members, too many, or two with the same id.
-    pub fn next_ring(&self, members: Vec<Member>) -> Result<Self, RingError> {
+    pub fn next_ring_for_members(&self, members: Vec<Member>) -> Result<Self, RingError> {
         self.next_ring_with_replacements(members, &BTreeMap::new())
     }
 
-    /// Returns the next ring like [`next_ring`](Self::next_ring), but some new members take over
+    /// Returns the next ring like [`next_ring_for_members`](Self::next_ring_for_members), but some new members take over
     /// the list positions of old members. `replacements` maps each replaced member to its replacement.
     pub(crate) fn next_ring_with_replacements(
         &self,
@@ -255,14 +257,14 @@ impl Ring {
 
     /// Returns the maximum number of replicas of a key in one site, with the present members.
     #[must_use]
-    pub fn replicas_max(&self) -> u8 {
+    pub fn replicas_possible_now(&self) -> u8 {
         let longest = self.tables.iter().map(|table| table.length).max();
         u8::try_from(longest.unwrap_or(0)).unwrap_or(u8::MAX)
     }
 
     /// Returns the maximum number of replicas of a key in one site, however many members join.
     #[must_use]
-    pub const fn replicas_limit(&self) -> u8 {
+    pub const fn configured_replicas_max(&self) -> u8 {
         self.replicas_max
     }
 
@@ -295,7 +297,7 @@ impl Ring {
 
     /// Returns the cluster's original site, which stores the buckets that have no named placement.
     #[must_use]
-    pub fn home_site(&self) -> &str {
+    pub fn default_bucket_site(&self) -> &str {
         &self.home_site
     }
 
@@ -363,8 +365,8 @@ impl Ring {
         partition: Partition,
         placement: Placement,
         site: &str,
-    ) -> Option<SiteOwners<'_>> {
-        self.site_owners(partition, placement)
+    ) -> Option<KeyOwnersInSite<'_>> {
+        self.partition_owners_by_site(partition, placement)
             .min_by_key(|owners| owners.site != site)
     }
 
@@ -401,7 +403,7 @@ impl Ring {
         partition: Partition,
         placement: Placement,
     ) -> impl Iterator<Item = NodeId> + '_ {
-        let sites = self.site_owners(partition, placement);
+        let sites = self.partition_owners_by_site(partition, placement);
         sites.flat_map(move |owners| self.fallbacks_in_site(partition, owners))
     }
 
@@ -410,14 +412,14 @@ impl Ring {
     pub fn fallbacks_in_site<'a>(
         &'a self,
         partition: Partition,
-        owners: SiteOwners<'a>,
+        owners: KeyOwnersInSite<'a>,
     ) -> impl Iterator<Item = NodeId> + 'a {
         let mut seen = owners.nodes.to_vec();
         let members = self.members_in_site(owners.site).map(|member| member.id);
         // Stop once every member has been returned, to avoid scanning the remaining preference lists.
         let count = members.clone().count() - seen.len();
         let table = self.site_preference_lists(owners.site).into_iter();
-        let along = table.flat_map(move |table| table.nodes_from_partition(partition));
+        let along = table.flat_map(move |table| table.walk_nodes_from_partition(partition));
         let is_new = move |node: &NodeId| {
             let is_new = !seen.contains(node);
             if is_new {

@@ -63,7 +63,7 @@ impl SitePreferenceLists {
             let list = |list: Vec<Option<usize>>| list.into_iter().flatten().collect();
             Vec::into_iter(old).map(list).collect()
         } else {
-            partition_assignment::reassign(&weighted_nodes(members), old, length)
+            partition_assignment::reassign_with_fewest_moves(&weighted_nodes(members), old, length)
         };
         Self::from_lists(members, &lists, length)
     }
@@ -104,7 +104,7 @@ impl SitePreferenceLists {
     }
 
     /// Iterates over the nodes of all preference lists, starting at `partition` and wrapping around.
-    pub(crate) fn nodes_from_partition(
+    pub(crate) fn walk_nodes_from_partition(
         &self,
         partition: Partition,
     ) -> impl Iterator<Item = NodeId> + '_ {

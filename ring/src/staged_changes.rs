@@ -11,8 +11,8 @@ use std::collections::BTreeMap;
 
 use crate::{
     codec::{
-        RingDecodeError, decode_replica_counts, encode_replica_counts, put_member, put_text,
-        take_array, take_member, take_text,
+        RingDecodeError, decode_member, decode_replica_counts, decode_string, encode_member,
+        encode_replica_counts, encode_string, take_array,
     },
     ids::{NodeId, RingEpoch},
     member::{MAIN_SITE, Member},
@@ -21,9 +21,9 @@ use crate::{
 };
 
 const MAGIC: &[u8; 4] = b"QSTG";
-const FORMAT: u16 = 2;
+const ENCODING_VERSION: u16 = 2;
 /// The entry key under which a change of the number of partitions is staged; no node can have this name.
-const RESIZE_KEY: &str = "*";
+const PARTITION_COUNT_ENTRY_KEY: &str = "*";
 
 /// One change that an operator has staged.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -61,7 +61,7 @@ pub enum Target {
 impl Change {
     /// Returns the map key under which this change is staged; a later change with the same key replaces it.
     /// Zone changes have a separate key, so that a node's zone and weight can change together.
-    fn entry_key(&self) -> String {
+    fn deduplication_key(&self) -> String {
         let name = match self {
             Self::Zone(name, _) => return format!("{name} zone"),
             Self::Placement(name, _) => return format!("{name} placement"),
@@ -71,14 +71,14 @@ impl Change {
             | Self::Remove(name)
             | Self::Replace(name, _)
             | Self::Weight(name, _) => name,
-            Self::Resize(_) => RESIZE_KEY,
+            Self::Resize(_) => PARTITION_COUNT_ENTRY_KEY,
         };
         name.to_owned()
     }
 
     /// Formats the change as the arguments of `quorate ring stage`.
     #[must_use]
-    pub fn describe(&self) -> String {
+    pub fn to_cli_arguments(&self) -> String {
         match self {
             Self::Join(m) if m.site == MAIN_SITE => {
                 format!("join {} zone {} weight {}", m.name, m.zone, m.weight)
@@ -154,7 +154,7 @@ impl StagedChanges {
     /// Stages a change, replacing an earlier change of the same node. Returns false if too many
     /// changes are staged.
     pub fn stage(&mut self, by: NodeId, change: Change) -> bool {
-        let entry_key = change.entry_key();
+        let entry_key = change.deduplication_key();
         if self.entries.len() >= MEMBERS_MAX && !self.entries.contains_key(&entry_key) {
             return false;
         }
@@ -209,15 +209,15 @@ impl StagedChanges {
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut out = MAGIC.to_vec();
-        out.extend(FORMAT.to_le_bytes());
+        out.extend(ENCODING_VERSION.to_le_bytes());
         out.extend(self.base_epoch.get().to_le_bytes());
         let count = u16::try_from(self.entries.len()).expect("at most a thousand entries");
         out.extend(count.to_le_bytes());
         for (entry_key, entry) in &self.entries {
-            put_text(&mut out, entry_key);
+            encode_string(&mut out, entry_key);
             out.extend(entry.timestamp.0.to_le_bytes());
             out.extend(entry.timestamp.1.get().to_le_bytes());
-            put_change(&mut out, entry.change.as_ref());
+            encode_change(&mut out, entry.change.as_ref());
         }
         out
     }
@@ -233,7 +233,7 @@ impl StagedChanges {
             return Err(RingDecodeError::Corrupt);
         }
         let format = u16::from_le_bytes(take_array(&mut rest)?);
-        if format != FORMAT {
+        if format != ENCODING_VERSION {
             return Err(RingDecodeError::UnsupportedFormat(format));
         }
         let mut staged = Self::new(RingEpoch::new(u64::from_le_bytes(take_array(&mut rest)?)));
@@ -242,10 +242,10 @@ impl StagedChanges {
             return Err(RingDecodeError::Corrupt);
         }
         for _ in 0..count {
-            let entry_key = take_text(&mut rest)?.to_owned();
+            let entry_key = decode_string(&mut rest)?.to_owned();
             let counter = u64::from_le_bytes(take_array(&mut rest)?);
             let node = NodeId::new(u64::from_le_bytes(take_array(&mut rest)?));
-            let change = take_change(&mut rest)?;
+            let change = decode_change(&mut rest)?;
             let timestamp = (counter, node);
             staged
                 .entries
@@ -259,29 +259,29 @@ impl StagedChanges {
     }
 }
 
-fn put_change(out: &mut Vec<u8>, change: Option<&Change>) {
+fn encode_change(out: &mut Vec<u8>, change: Option<&Change>) {
     match change {
         None => out.push(0),
         Some(Change::Join(member)) => {
             out.push(1);
-            put_member(out, member);
+            encode_member(out, member);
         }
         Some(Change::Leave(name)) => {
             out.push(2);
-            put_text(out, name);
+            encode_string(out, name);
         }
         Some(Change::Remove(name)) => {
             out.push(3);
-            put_text(out, name);
+            encode_string(out, name);
         }
         Some(Change::Replace(name, member)) => {
             out.push(4);
-            put_text(out, name);
-            put_member(out, member);
+            encode_string(out, name);
+            encode_member(out, member);
         }
         Some(Change::Weight(name, weight)) => {
             out.push(5);
-            put_text(out, name);
+            encode_string(out, name);
             out.extend(weight.to_le_bytes());
         }
         Some(Change::Resize(count)) => {
@@ -290,63 +290,63 @@ fn put_change(out: &mut Vec<u8>, change: Option<&Change>) {
         }
         Some(Change::Zone(name, zone)) => {
             out.push(7);
-            put_text(out, name);
-            put_text(out, zone);
+            encode_string(out, name);
+            encode_string(out, zone);
         }
         Some(Change::Placement(name, counts)) => {
             out.push(8);
-            put_text(out, name);
+            encode_string(out, name);
             encode_replica_counts(out, counts);
         }
         Some(Change::Bucket(name, Target::Replicas(n))) => {
             out.push(9);
-            put_text(out, name);
+            encode_string(out, name);
             out.push(*n);
         }
         Some(Change::Bucket(name, Target::Placement(to))) => {
             out.push(10);
-            put_text(out, name);
-            put_text(out, to);
+            encode_string(out, name);
+            encode_string(out, to);
         }
     }
 }
 
-fn take_change(rest: &mut &[u8]) -> Result<Option<Change>, RingDecodeError> {
+fn decode_change(rest: &mut &[u8]) -> Result<Option<Change>, RingDecodeError> {
     let [code] = take_array::<1>(rest)?;
     Ok(match code {
         0 => None,
-        1 => Some(Change::Join(take_member(rest)?)),
-        2 => Some(Change::Leave(take_text(rest)?.to_owned())),
-        3 => Some(Change::Remove(take_text(rest)?.to_owned())),
+        1 => Some(Change::Join(decode_member(rest)?)),
+        2 => Some(Change::Leave(decode_string(rest)?.to_owned())),
+        3 => Some(Change::Remove(decode_string(rest)?.to_owned())),
         4 => {
-            let name = take_text(rest)?.to_owned();
-            Some(Change::Replace(name, take_member(rest)?))
+            let name = decode_string(rest)?.to_owned();
+            Some(Change::Replace(name, decode_member(rest)?))
         }
         5 => {
-            let name = take_text(rest)?.to_owned();
+            let name = decode_string(rest)?.to_owned();
             Some(Change::Weight(name, u32::from_le_bytes(take_array(rest)?)))
         }
         6 => Some(Change::Resize(u32::from_le_bytes(take_array(rest)?))),
         7 => {
-            let name = take_text(rest)?.to_owned();
-            Some(Change::Zone(name, take_text(rest)?.to_owned()))
+            let name = decode_string(rest)?.to_owned();
+            Some(Change::Zone(name, decode_string(rest)?.to_owned()))
         }
         8 => Some(Change::Placement(
-            take_text(rest)?.to_owned(),
+            decode_string(rest)?.to_owned(),
             decode_replica_counts(rest)?,
         )),
         9 => {
-            let name = take_text(rest)?.to_owned();
+            let name = decode_string(rest)?.to_owned();
             Some(Change::Bucket(
                 name,
                 Target::Replicas(u8::from_le_bytes(take_array(rest)?)),
             ))
         }
         10 => {
-            let name = take_text(rest)?.to_owned();
+            let name = decode_string(rest)?.to_owned();
             Some(Change::Bucket(
                 name,
-                Target::Placement(take_text(rest)?.to_owned()),
+                Target::Placement(decode_string(rest)?.to_owned()),
             ))
         }
         _ => return Err(RingDecodeError::Corrupt),

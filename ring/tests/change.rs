@@ -4,8 +4,8 @@
 
 use proptest::prelude::*;
 use quorate_ring::{
-    Change, ChangePlan, ClusterConfig, Member, NodeId, NodeUuid, PartitionCount, Phase, Placement,
-    PlanError, Ring, RingEpoch, StagedChanges, Token, Voter,
+    Change, ChangePlan, ClusterConfig, ConfigVoter, Member, NodeId, NodeUuid, PartitionCount,
+    Phase, Placement, PlanError, Ring, RingEpoch, StagedChanges, Token,
 };
 
 const ME: NodeId = NodeId::new(1);
@@ -104,9 +104,9 @@ fn doubling_partition_count_moves_no_replicas() {
         Placement::new(3),
     );
     assert_eq!(invalid, Err(PlanError::Partitions(512)));
-    let moving = config.begin_change(plan.ring, Vec::new(), String::new(), uuid);
+    let moving = config.begin_ring_change(plan.ring, Vec::new(), String::new(), uuid);
     for token in (0..1000).map(|at| Token::new(u64::MAX / 1000 * at)) {
-        assert!(!moving.changes_owners(token));
+        assert!(!moving.may_change_token_owners(token));
     }
 }
 
@@ -147,11 +147,14 @@ fn plan_rejects_dead_node_as_replacement() {
 #[test]
 fn ring_change_phases_chain_hashes_and_switch_read_ring() {
     let stable = initial_config(4, 64);
-    let next = stable.ring.next_ring((0..5).map(member).collect()).unwrap();
-    let moving = stable.begin_change(next.clone(), Vec::new(), "join n4".to_owned(), uuid);
+    let next = stable
+        .ring
+        .next_ring_for_members((0..5).map(member).collect())
+        .unwrap();
+    let moving = stable.begin_ring_change(next.clone(), Vec::new(), "join n4".to_owned(), uuid);
     let switched = moving.switch_reads_to_new_ring(uuid);
-    let settled = switched.complete_change(uuid);
-    let aborted = moving.abort_change(uuid).unwrap();
+    let settled = switched.complete_ring_change(uuid);
+    let aborted = moving.abort_ring_change(uuid).unwrap();
     assert_eq!(moving.previous_hash, stable.hash());
     assert_eq!(settled.previous_hash, switched.hash());
     assert_eq!(settled.epoch, RingEpoch::new(4));
@@ -165,7 +168,7 @@ fn ring_change_phases_chain_hashes_and_switch_read_ring() {
     );
     assert_eq!(switched.ring_for_reads(), next.with_epoch(switched.epoch));
     assert_eq!(aborted.ring, stable.ring);
-    assert_eq!(switched.abort_change(uuid), None);
+    assert_eq!(switched.abort_ring_change(uuid), None);
     assert_eq!(settled.phase, Phase::Stable);
     for config in [&stable, &moving, &switched, &settled, &aborted] {
         assert_eq!(
@@ -175,10 +178,10 @@ fn ring_change_phases_chain_hashes_and_switch_read_ring() {
     }
     let tokens = (0..64).map(|at| Token::new(u64::MAX / 64 * at));
     for token in tokens {
-        let moves = moving.changes_owners(token);
-        assert_eq!(moving.accepts_epoch(stable.epoch, token), !moves);
-        assert_eq!(settled.accepts_epoch(switched.epoch, token), !moves);
-        assert!(moving.accepts_epoch(moving.epoch, token));
+        let moves = moving.may_change_token_owners(token);
+        assert_eq!(moving.accepts_request_epoch(stable.epoch, token), !moves);
+        assert_eq!(settled.accepts_request_epoch(switched.epoch, token), !moves);
+        assert!(moving.accepts_request_epoch(moving.epoch, token));
     }
 }
 
@@ -192,14 +195,19 @@ fn bucket_catalogue_survives_ring_changes() {
     );
     assert_eq!(defined.ring, stable.ring);
     assert!(
-        defined.accepts_epoch(stable.epoch, Token::new(7)),
+        defined.accepts_request_epoch(stable.epoch, Token::new(7)),
         "no data moves"
     );
-    let next = stable.ring.next_ring((0..5).map(member).collect()).unwrap();
-    let moving = defined.begin_change(next, Vec::new(), "join n4".to_owned(), uuid);
-    let aborted = moving.abort_change(uuid).unwrap();
+    let next = stable
+        .ring
+        .next_ring_for_members((0..5).map(member).collect())
+        .unwrap();
+    let moving = defined.begin_ring_change(next, Vec::new(), "join n4".to_owned(), uuid);
+    let aborted = moving.abort_ring_change(uuid).unwrap();
     for config in [
-        &moving.switch_reads_to_new_ring(uuid).complete_change(uuid),
+        &moving
+            .switch_reads_to_new_ring(uuid)
+            .complete_ring_change(uuid),
         &aborted,
     ] {
         assert_eq!(config.buckets, b"buckets");
@@ -221,32 +229,35 @@ fn member_votes_only_with_its_registered_data_directory() {
     let stable = initial_config(3, 8);
     let node = member(0).id;
     let other = NodeUuid::new(99);
-    assert!(stable.may_vote(node, other));
-    let moving = stable.begin_change(stable.ring.clone(), Vec::new(), String::new(), uuid);
+    assert!(stable.may_vote_on_next_config(node, other));
+    let moving = stable.begin_ring_change(stable.ring.clone(), Vec::new(), String::new(), uuid);
     assert!(
-        moving.may_vote(node, other),
+        moving.may_vote_on_next_config(node, other),
         "no directory is registered yet"
     );
-    let moving = with_directories(&stable).begin_change(
+    let moving = with_directories(&stable).begin_ring_change(
         stable.ring.clone(),
         Vec::new(),
         String::new(),
         |_| other,
     );
-    assert!(moving.may_vote(node, uuid(node)));
+    assert!(moving.may_vote_on_next_config(node, uuid(node)));
     assert!(
-        !moving.may_vote(node, other),
+        !moving.may_vote_on_next_config(node, other),
         "a ring change keeps the registered directory"
     );
-    assert!(!moving.may_vote(member(5).id, other));
+    assert!(!moving.may_vote_on_next_config(member(5).id, other));
 }
 
 #[test]
 fn joining_and_leaving_members_stay_acceptors_during_ring_change() {
     let stable = with_directories(&initial_config(4, 8));
-    let next = stable.ring.next_ring((2..5).map(member).collect()).unwrap();
+    let next = stable
+        .ring
+        .next_ring_for_members((2..5).map(member).collect())
+        .unwrap();
     let [dead, leaves, joins] = [0, 1, 4].map(|number| member(number).id);
-    let moving = stable.begin_change(next, vec![dead], String::new(), uuid);
+    let moving = stable.begin_ring_change(next, vec![dead], String::new(), uuid);
     let switched = moving.switch_reads_to_new_ring(|_| NodeUuid::new(99));
     assert_eq!(
         moving.member_data_dir_id(joins),
@@ -266,7 +277,7 @@ fn joining_and_leaving_members_stay_acceptors_during_ring_change() {
 }
 
 fn with_directories(config: &ClusterConfig) -> ClusterConfig {
-    let voters = config.voters.iter().map(|voter| Voter {
+    let voters = config.voters.iter().map(|voter| ConfigVoter {
         uuid: uuid(voter.node),
         ..*voter
     });
@@ -283,18 +294,25 @@ fn suspended_member_cannot_vote_until_directory_is_registered() {
         suspending.is_suspended_for_rebuild(node)
             && !suspending.is_suspended_for_rebuild(member(1).id)
     );
-    assert!(!suspending.may_vote(node, uuid(node)) && !suspending.may_vote(node, other));
+    assert!(
+        !suspending.may_vote_on_next_config(node, uuid(node))
+            && !suspending.may_vote_on_next_config(node, other)
+    );
     // Once a member is marked for a rebuild, requests from earlier epochs must be rejected: their
     // quorums may include writes that this member has lost.
     let token = Token::new(7);
     assert!(
-        !suspending.accepts_epoch(stable.epoch, token) && suspending.fences_older_epochs(token)
+        !suspending.accepts_request_epoch(stable.epoch, token)
+            && suspending.fences_older_epochs(token)
     );
-    let next = stable.ring.next_ring((0..4).map(member).collect()).unwrap();
-    let moving = suspending.begin_change(next, Vec::new(), String::new(), |_| other);
+    let next = stable
+        .ring
+        .next_ring_for_members((0..4).map(member).collect())
+        .unwrap();
+    let moving = suspending.begin_ring_change(next, Vec::new(), String::new(), |_| other);
     let settled = moving
         .switch_reads_to_new_ring(|_| other)
-        .complete_change(|_| other);
+        .complete_ring_change(|_| other);
     assert!(
         settled.is_suspended_for_rebuild(node),
         "a ring change does not end a suspension"
@@ -305,10 +323,14 @@ fn suspended_member_cannot_vote_until_directory_is_registered() {
         "the new member's directory is registered"
     );
     let uuid = other;
-    let again =
-        settled.with_data_dir_ids(&[Voter { node, uuid }], "n0 has been rebuilt".to_owned());
-    assert!(again.may_vote(node, other));
-    assert!(again.accepts_epoch(settled.epoch, token) || again.changes_owners(token));
+    let again = settled.with_data_dir_ids(
+        &[ConfigVoter { node, uuid }],
+        "n0 has been rebuilt".to_owned(),
+    );
+    assert!(again.may_vote_on_next_config(node, other));
+    assert!(
+        again.accepts_request_epoch(settled.epoch, token) || again.may_change_token_owners(token)
+    );
     assert_eq!(ClusterConfig::from_bytes(&again.to_bytes()), Ok(again));
 }
 
@@ -355,8 +377,8 @@ proptest! {
         at in 0_usize..2000, flip in 1_u8..=255, cut in 0_usize..2000
     ) {
         let stable = initial_config(3, 8);
-        let next = stable.ring.next_ring((0..4).map(member).collect()).unwrap();
-        let mut bytes = stable.begin_change(next, Vec::new(), "x".to_owned(), uuid).to_bytes();
+        let next = stable.ring.next_ring_for_members((0..4).map(member).collect()).unwrap();
+        let mut bytes = stable.begin_ring_change(next, Vec::new(), "x".to_owned(), uuid).to_bytes();
         let at = at % bytes.len();
         bytes[at] ^= flip;
         let _ = ClusterConfig::from_bytes(&bytes);

@@ -106,7 +106,7 @@ fn ring_of_200_nodes_stays_balanced_after_leave() {
     assert!(max / (65_536.0 * 3.0 / 200.0) <= 1.02);
     let mut fewer = equal_members(200);
     fewer.remove(77);
-    let next = ring.next_ring(fewer).unwrap();
+    let next = ring.next_ring_for_members(fewer).unwrap();
     check_distinct(&next);
     let least = 65_536.0 * 5.0 / 200.0;
     assert!(moved_replicas(&ring, &next, 5) as f64 <= 1.10 * least);
@@ -117,7 +117,9 @@ fn ring_of_200_nodes_stays_balanced_after_leave() {
 fn join_moves_only_fair_share_of_new_node() {
     for count in [3_usize, 5, 9, 29] {
         let ring = initial_ring(equal_members(count), 1024);
-        let next = ring.next_ring(equal_members(count + 1)).unwrap();
+        let next = ring
+            .next_ring_for_members(equal_members(count + 1))
+            .unwrap();
         check_distinct(&next);
         for n in [3, 5] {
             let fair = 1024.0 * n.min(count + 1) as f64 / (count + 1) as f64;
@@ -136,7 +138,7 @@ fn join_moves_only_fair_share_of_new_node() {
 fn ring_stays_balanced_over_successive_joins() {
     let mut ring = initial_ring(equal_members(3), 256);
     for count in 4..=20 {
-        ring = ring.next_ring(equal_members(count)).unwrap();
+        ring = ring.next_ring_for_members(equal_members(count)).unwrap();
         check_distinct(&ring);
         assert!(imbalance(&ring, 3) <= 1.02, "{count} nodes");
     }
@@ -191,8 +193,8 @@ proptest! {
         if leaver < count && after.len() > 1 {
             after.remove(leaver);
         }
-        let next = ring.next_ring(after.clone()).unwrap();
-        prop_assert_eq!(next.clone(), ring.next_ring(after).unwrap());
+        let next = ring.next_ring_for_members(after.clone()).unwrap();
+        prop_assert_eq!(next.clone(), ring.next_ring_for_members(after).unwrap());
         check_distinct(&next);
         for list in lists(&next, 5) {
             let distinct: BTreeSet<_> = list.iter().collect();

@@ -65,7 +65,7 @@ proptest! {
                 plan.ring.preference_list("eu", partition, 5),
                 config.ring.preference_list("eu", partition, 5)
             );
-            for (owners, nodes) in config.ring.site_owners(partition, default).zip([eu, us]) {
+            for (owners, nodes) in config.ring.partition_owners_by_site(partition, default).zip([eu, us]) {
                 let fallbacks = config.ring.fallbacks_in_site(partition, owners);
                 let all: Vec<_> = owners.nodes.iter().copied().chain(fallbacks).collect();
                 prop_assert_eq!((owners.nodes.len(), all.len()), (nodes.min(3), nodes));
@@ -87,17 +87,20 @@ fn bucket_with_changed_n_gets_own_placement_id_in_both_rings() {
         (counts(&first.old, own), counts(&first.ring, own)),
         (vec![("eu", 3)], vec![("eu", 5)])
     );
-    let moving = first.starting_config(&config, String::new(), |_| NodeUuid::ANY);
-    assert!(moving.changes_owners(Token::new(0)));
+    let moving = first.config_that_begins_change(&config, String::new(), |_| NodeUuid::ANY);
+    assert!(moving.may_change_token_owners(Token::new(0)));
     assert_eq!(
-        counts(&moving.abort_change(|_| NodeUuid::ANY).unwrap().ring, own),
+        counts(
+            &moving.abort_ring_change(|_| NodeUuid::ANY).unwrap().ring,
+            own
+        ),
         [("eu", 3)]
     );
 
     // The bucket no longer shares its placement id, so further changes keep that id.
     let stable = moving
         .switch_reads_to_new_ring(|_| NodeUuid::ANY)
-        .complete_change(|_| NodeUuid::ANY);
+        .complete_ring_change(|_| NodeUuid::ANY);
     let narrower = Change::Bucket("a".to_owned(), Target::Replicas(2));
     let second = plan(&stable, &[("a", own), ("b", three)], &[narrower]).unwrap();
     assert_eq!(
@@ -118,9 +121,9 @@ fn bucket_move_to_populated_site_moves_all_replicas() {
     let world = spread.buckets.0["b"];
     let any = |_| NodeUuid::ANY;
     let config = spread
-        .starting_config(&config, String::new(), any)
+        .config_that_begins_change(&config, String::new(), any)
         .switch_reads_to_new_ring(any)
-        .complete_change(any);
+        .complete_ring_change(any);
     let changes = [
         placement("america", "us=3"),
         Change::Bucket("a".to_owned(), Target::Placement("america".to_owned())),
@@ -155,10 +158,10 @@ fn site_can_be_added_and_removed_with_placement_change() {
     .unwrap();
     let world = added.buckets.0["a"];
     assert_eq!((added.buckets.0["b"], added.moves.len()), (world, 3 * 32));
-    let stable = added.starting_config(&config, String::new(), |_| NodeUuid::ANY);
+    let stable = added.config_that_begins_change(&config, String::new(), |_| NodeUuid::ANY);
     let stable = stable
         .switch_reads_to_new_ring(|_| NodeUuid::ANY)
-        .complete_change(|_| NodeUuid::ANY);
+        .complete_ring_change(|_| NodeUuid::ANY);
 
     let leave = |site| (0..3).map(move |at| Change::Leave(format!("{site}{at}")));
     let buckets = [("a", world), ("home", three)];
@@ -175,10 +178,9 @@ fn site_can_be_added_and_removed_with_placement_change() {
             .contains("bucket \"home\"")
     );
     changes.push(placement("world", "eu=3"));
-    let removed =
-        plan(&stable, &buckets, &changes)
-            .unwrap()
-            .starting_config(&stable, String::new(), |_| NodeUuid::ANY);
+    let removed = plan(&stable, &buckets, &changes)
+        .unwrap()
+        .config_that_begins_change(&stable, String::new(), |_| NodeUuid::ANY);
     let switched = removed.switch_reads_to_new_ring(|_| NodeUuid::ANY);
     assert_eq!(switched.history["us"].vacated_epoch, switched.epoch);
     assert_eq!(

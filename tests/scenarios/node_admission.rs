@@ -2,7 +2,7 @@
 
 use quorate_core::{
     cluster::pending_members::JoinResponse,
-    effect::node_io::Output,
+    effect::node_io::NodeOutput,
     message::{Message, RpcId, ring_change::RingMessage},
 };
 use quorate_ring::{NodeId, Ring};
@@ -44,7 +44,7 @@ fn outputs_for_message(
     node: usize,
     from: &str,
     message: RingMessage,
-) -> Vec<Output> {
+) -> Vec<NodeOutput> {
     let process = &mut cluster.world.processes[node];
     let moment = process.clock.moment(cluster.world.now);
     let machine = process.machine.as_mut().expect("it runs");
@@ -96,10 +96,10 @@ fn new_node_is_ignored_unless_its_join_is_staged() {
     restart(&mut cluster, 1);
     for node in 0..5 {
         let outputs = outputs_for_message(&mut cluster, node, "n6", RingMessage::FetchConfig);
-        let is_response = |output: &Output| {
+        let is_response = |output: &NodeOutput| {
             matches!(
                 output,
-                Output::Send {
+                NodeOutput::Send {
                     message: Message::Ring {
                         message: RingMessage::ClusterConfig(_),
                         ..

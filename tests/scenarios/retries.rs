@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use quorate_core::{
-    model::versions::{RECENT_MAX, VersionSet, WRITER_RETENTION_MS},
+    model::versions::{RETAINED_OP_IDS_MAX, VersionSet, WRITER_RETENTION_MS},
     storage::{RecordKey, format},
 };
 use quorate_sim::{test_cluster::TestCluster, world::clock::unix_ms};
@@ -196,7 +196,7 @@ fn retry_applies_once_despite_many_intervening_writes() {
         let acked = key.write_many(if key.uses_increments() {
             600
         } else {
-            RECENT_MAX + 300
+            RETAINED_OP_IDS_MAX + 300
         });
         assert!(key.resend(&applied).unwrap().resent);
         // This id is forgotten, as its writer has sent later writes. An LWW retry keeps its old timestamp.

@@ -564,7 +564,11 @@ fn node_reports_quorum_availability_per_bucket() {
     let has_quorum = |cluster: &TestCluster, bucket| {
         [EU, US].map(|node| {
             let machine = cluster.world.processes[node].machine.as_ref();
-            machine.unwrap().view().has_quorum(bucket).unwrap()
+            machine
+                .unwrap()
+                .view()
+                .can_reach_bucket_quorum(bucket)
+                .unwrap()
         })
     };
     for (counts, plain, strong, after_restart) in [

@@ -1,7 +1,7 @@
 //! A node quarantines the records of a data directory that predates a tombstone garbage collection.
 
 use quorate_sim::test_cluster::TestCluster;
-use quorate_store::memory::{DiskImage, ValueCorruption};
+use quorate_store::memory::{DiskImage, ValueCorruptionKind};
 
 use super::gc::{copy_count, eager_gc_cluster};
 
@@ -59,7 +59,7 @@ fn quarantine_retries_failed_scan() {
     assert!(
         cluster.world.processes[a]
             .disk
-            .corrupt_as(key, ValueCorruption::Unreadable)
+            .corrupt_as(key, ValueCorruptionKind::Unreadable)
     );
     cluster.world.start(a);
     cluster.wait(20_000);

@@ -163,7 +163,7 @@ fn empty_lost_range_does_not_delay_rebuild_of_unopenable_store() {
         .machine
         .as_mut()
         .unwrap()
-        .handle_lost_ranges(process.disk.gaps());
+        .handle_lost_token_ranges(process.disk.gaps());
     assert_eq!(start_unopenable(&mut cluster, 0), Ok(()));
     assert_fully_replicated(cluster);
 }

@@ -152,7 +152,7 @@ impl GapFixture {
             .machine
             .as_mut()
             .unwrap()
-            .handle_lost_ranges(process.disk.gaps());
+            .handle_lost_token_ranges(process.disk.gaps());
         self.cluster.world.record_corruption(node, self.key.clone());
     }
 

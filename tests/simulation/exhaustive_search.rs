@@ -3,14 +3,14 @@
 //! Without any one of the four rules that keep dots unique, the search finds a shortest history that loses an
 //! acknowledged write. With all rules, it finds none.
 
-use quorate_core::model::versions::NewActorRule;
+use quorate_core::model::versions::NewActorReason;
 use quorate_sim::model_check::{
     self, Reports, gc,
     ring_change::{OwnerChange, TransitionRule},
 };
 
 /// Returns the length of the shortest history that loses a write if this rule for unique dots is left out.
-fn shortest_loss_without(rule: NewActorRule) -> usize {
+fn shortest_loss_without(rule: NewActorReason) -> usize {
     let reports = model_check::dot_allocation(9, &[rule]);
     let lost = reports.lost_write();
     lost.unwrap_or_else(|| panic!("nothing is lost without {rule:?}:\n{reports}"))
@@ -26,24 +26,24 @@ fn assert_no_violation(reports: &Reports) {
 
 #[test]
 fn search_finds_lost_write_without_dot_rule_for_restarts() {
-    assert_eq!(shortest_loss_without(NewActorRule::Restart), 7);
+    assert_eq!(shortest_loss_without(NewActorReason::Restart), 7);
 }
 
 #[test]
 fn search_finds_lost_write_without_dot_rule_for_absent_keys() {
-    assert_eq!(shortest_loss_without(NewActorRule::Absent), 6);
+    assert_eq!(shortest_loss_without(NewActorReason::Absent), 6);
 }
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn search_finds_lost_write_without_dot_rule_for_lost_records() {
-    assert_eq!(shortest_loss_without(NewActorRule::LostWrites), 9);
+    assert_eq!(shortest_loss_without(NewActorReason::LostWrites), 9);
 }
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn search_finds_lost_write_without_dot_rule_for_received_records() {
-    assert_eq!(shortest_loss_without(NewActorRule::ReceivedOwnDot), 9);
+    assert_eq!(shortest_loss_without(NewActorReason::ReceivedOwnDot), 9);
 }
 
 #[test]

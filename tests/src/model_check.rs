@@ -24,7 +24,7 @@ mod version_set_pool;
 
 use std::{fmt, thread};
 
-use quorate_core::model::versions::NewActorRule;
+use quorate_core::model::versions::NewActorReason;
 
 pub use explore::{Counterexample, SearchReport};
 pub use parameters::{FaultFamily, ModelStep, TimestampChoice};
@@ -68,7 +68,7 @@ impl fmt::Display for Reports {
 ///
 /// If a search thread panics.
 #[must_use]
-pub fn dot_allocation(depth: usize, rules_off: &[NewActorRule]) -> Reports {
+pub fn dot_allocation(depth: usize, rules_off: &[NewActorReason]) -> Reports {
     let families = if rules_off.is_empty() {
         FaultFamily::FAMILIES.to_vec()
     } else {
@@ -91,7 +91,7 @@ pub fn dot_allocation(depth: usize, rules_off: &[NewActorRule]) -> Reports {
     Reports { families }
 }
 
-fn explore_family(faults: FaultFamily, depth: usize, rules_off: &[NewActorRule]) -> SearchReport {
+fn explore_family(faults: FaultFamily, depth: usize, rules_off: &[NewActorReason]) -> SearchReport {
     let depth = depth.saturating_sub(faults.depth_reduction);
     explore::explore(&parameters::SearchParams { faults, rules_off }, depth)
 }

@@ -9,7 +9,7 @@ use std::{
 };
 
 use quorate_core::{
-    effect::node_io::{HostStatus, KnownMembers},
+    effect::node_io::{HostStatus, MembersKnownAtStartup},
     message::Message,
     model::{limits::Limits, versions::ContextMacKey},
     node::{META_CONFIG_KEY, META_MEMBERS_KEY, Node, Options as NodeOptions, StoredClusterState},
@@ -192,7 +192,7 @@ impl Process {
         };
         let mut node = Node::new(options, self.clock.moment(now))
             .expect("a node starts on an intact directory");
-        node.handle_known_members(&KnownMembers {
+        node.handle_known_members(&MembersKnownAtStartup {
             configured: known.to_vec(),
             stored: self.disk.synced(Table::Meta, META_MEMBERS_KEY),
             incarnations: self.disk.synced(Table::Meta, META_INCARNATIONS_KEY),
@@ -202,7 +202,7 @@ impl Process {
             },
         });
         node.handle_host_status(host_status(self.is_disk_low));
-        node.handle_lost_ranges(self.disk.gaps());
+        node.handle_lost_token_ranges(self.disk.gaps());
         self.machine = Some(Box::new(node));
         self.peer_addresses.clear();
         self.timer = None;

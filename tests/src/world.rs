@@ -23,7 +23,7 @@ use std::{
 
 use bytes::Bytes;
 use quorate_core::{
-    effect::{node_io::Output, observability_event::Event as NodeEvent},
+    effect::{node_io::NodeOutput, observability_event::Event as NodeEvent},
     message::{Message, Principal, Role, TrafficClass},
     model::gc_epoch::GcEpoch,
 };
@@ -512,7 +512,7 @@ impl World {
             Input::Completion(completion) => {
                 self.trace
                     .hash_event(self.now, node as u64, completion.io_id().0);
-                machine.handle_completion(moment, completion);
+                machine.handle_store_completion(moment, completion);
             }
             Input::Timeout => machine.handle_timeout(moment),
         }
@@ -539,19 +539,19 @@ impl World {
                 continue;
             };
             match output {
-                Output::Send { to, class, message } => {
+                NodeOutput::Send { to, class, message } => {
                     self.check_and_send(node, &machine, to, class, message);
                 }
-                Output::Reply { id, response } => self.reply(node, &machine, id.0, response),
-                Output::Store(command) => self.store(node, command),
-                Output::Connect(member) => {
+                NodeOutput::Reply { id, response } => self.reply(node, &machine, id.0, response),
+                NodeOutput::Store(command) => self.store(node, command),
+                NodeOutput::Connect(member) => {
                     let links = &mut self.processes[node].peer_addresses;
                     links.insert(member.id, member.address);
                 }
-                Output::Disconnect(member) => {
+                NodeOutput::Disconnect(member) => {
                     self.processes[node].peer_addresses.remove(&member);
                 }
-                Output::Event(event) => {
+                NodeOutput::Event(event) => {
                     if matches!(event, NodeEvent::RingChanged { .. }) {
                         self.on_config_adopted(node, machine.view().config());
                     }

@@ -460,7 +460,7 @@ impl Bucket {
                 }));
             }
             let stored = siblings.first().map_or(&b"{}"[..], |only| &only.value[..]);
-            json_edit::apply_edit::<T>(stored, &mut edit).map_err(|error| {
+            json_edit::edit_keeping_unknown_fields::<T>(stored, &mut edit).map_err(|error| {
                 let name = std::any::type_name::<T>();
                 Error::invalid_argument(format!(
                     "the value cannot be edited as a {name}: {error}; nothing was applied"

@@ -202,7 +202,7 @@ impl Client {
     }
 
     /// Returns the timeout of an operation: `requested` if given, else the client's default.
-    pub(crate) fn timeout(&self, requested: Option<Duration>) -> Duration {
+    pub(crate) fn timeout_or_default(&self, requested: Option<Duration>) -> Duration {
         self.effective_timeout(requested).duration()
     }
 
@@ -223,7 +223,7 @@ impl Client {
         let limit = self.effective_timeout(timeout);
         let mut timeout = limit.duration();
         if !self.pool.clock.is_fresh(begun) {
-            Box::pin(self.sync_clock(begun, timeout / 2)).await;
+            Box::pin(self.fetch_cluster_time(begun, timeout / 2)).await;
             if begun.elapsed() > timeout / 4 * 3 {
                 // The caller's runtime was blocked. Sending with so little time left risks an unknown
                 // outcome.
@@ -261,7 +261,7 @@ impl Client {
     }
 
     /// Fetches the cluster's time from a node. If that fails, writes are sent without a timestamp.
-    async fn sync_clock(&self, begun: Instant, timeout: Duration) {
+    async fn fetch_cluster_time(&self, begun: Instant, timeout: Duration) {
         let fetch_time = async {
             let _turn = self.pool.clock_sync_lock.lock().await;
             if !self.pool.clock.is_fresh(begun) {
@@ -304,7 +304,7 @@ impl Client {
         } else {
             Some(
                 retry_loop::admission_queue_for(&self.pool, request)
-                    .admit(0, limit)
+                    .wait_for_admission(0, limit)
                     .await?,
             )
         };

@@ -10,7 +10,7 @@ fn parse_object_fields(json: &[u8]) -> Option<BTreeMap<String, &RawValue>> {
     serde_json::from_slice(json).ok()
 }
 
-fn raw_bytes(value: &RawValue) -> &[u8] {
+fn raw_json_bytes(value: &RawValue) -> &[u8] {
     value.get().as_bytes()
 }
 
@@ -24,13 +24,13 @@ pub(crate) fn is_same_json(one: &[u8], other: &[u8]) -> bool {
                     && one
                         .values()
                         .zip(other.values())
-                        .all(|(a, b)| is_same_json(raw_bytes(a), raw_bytes(b)))
+                        .all(|(a, b)| is_same_json(raw_json_bytes(a), raw_json_bytes(b)))
             })
 }
 
 /// Deserializes `stored` as a `T`, runs `edit`, and applies only the resulting changes to `stored`. Other
 /// fields keep their exact text, even if `T` would drop or round them.
-pub(crate) fn apply_edit<T: Serialize + DeserializeOwned>(
+pub(crate) fn edit_keeping_unknown_fields<T: Serialize + DeserializeOwned>(
     stored: &[u8],
     edit: impl FnOnce(&mut T),
 ) -> serde_json::Result<Bytes> {
@@ -40,7 +40,7 @@ pub(crate) fn apply_edit<T: Serialize + DeserializeOwned>(
     let result = apply_diff(stored, &before, &to_raw_value(&value)?)?;
     // JSON writes NaN as null, which the next edit could not read.
     serde_json::from_str::<T>(result.get())?;
-    Ok(Bytes::copy_from_slice(raw_bytes(&result)))
+    Ok(Bytes::copy_from_slice(raw_json_bytes(&result)))
 }
 
 /// Applies the difference between `before` and `after` to `stored`.
@@ -50,7 +50,7 @@ fn apply_diff(
     after: &RawValue,
 ) -> serde_json::Result<Box<RawValue>> {
     let [Some(stored), Some(old), Some(new)] =
-        [stored, raw_bytes(before), raw_bytes(after)].map(parse_object_fields)
+        [stored, raw_json_bytes(before), raw_json_bytes(after)].map(parse_object_fields)
     else {
         return Ok(after.to_owned());
     };
@@ -62,7 +62,7 @@ fn apply_diff(
     for (name, &value) in &new {
         let changed = match (stored.get(name), old.get(name)) {
             (_, Some(old)) if old.get() == value.get() => continue,
-            (Some(stored), Some(old)) => apply_diff(raw_bytes(stored), old, value)?,
+            (Some(stored), Some(old)) => apply_diff(raw_json_bytes(stored), old, value)?,
             _ => value.to_owned(),
         };
         result.insert(name, changed);
@@ -87,7 +87,7 @@ mod tests {
     fn edit_preserves_untouched_and_unknown_fields() {
         let stored = br#"{"prices":{"eggs":1.10,"milk":2},"unknown":[1]}"#;
         let replace_milk = |price: f64| {
-            apply_edit(stored, |cart: &mut Cart| {
+            edit_keeping_unknown_fields(stored, |cart: &mut Cart| {
                 cart.prices.remove("milk");
                 cart.prices.insert("tea".to_owned(), price);
             })

@@ -24,7 +24,7 @@ use crate::{
 };
 
 /// Default number of keys that a session remembers.
-const DEFAULT_KEYS_MAX: usize = 10_000;
+const DEFAULT_TRACKED_KEYS_MAX: usize = 10_000;
 
 /// Guarantees read-your-writes and monotonic reads.
 ///
@@ -69,7 +69,7 @@ impl Client {
     /// Returns a new session that remembers 10,000 keys.
     #[must_use]
     pub fn session(&self) -> Session {
-        self.session_of(DEFAULT_KEYS_MAX)
+        self.session_of(DEFAULT_TRACKED_KEYS_MAX)
     }
 
     /// Returns a new session that remembers at most `keys_max` keys, and at least one.
@@ -92,10 +92,10 @@ impl Session {
     /// Forgets an item of a sorted bucket.
     pub fn forget_item(&self, bucket: &str, key: impl AsRef<[u8]>, sort: impl AsRef<[u8]>) {
         let [key, sort] = [key.as_ref(), sort.as_ref()].map(Bytes::copy_from_slice);
-        self.forget_record(&(bucket.to_owned(), key, sort));
+        self.forget_key_contexts(&(bucket.to_owned(), key, sort));
     }
 
-    pub(crate) fn forget_record(&self, name: &BucketKey) {
+    pub(crate) fn forget_key_contexts(&self, name: &BucketKey) {
         self.lock_context_cache().forget(name);
     }
 
@@ -153,7 +153,7 @@ impl Session {
     /// Returns the causal contexts that this session has seen for a key. The next read must be at
     /// least as new as each of them.
     pub(crate) fn observed_contexts(&self, name: &BucketKey) -> Vec<ObservedContext> {
-        self.lock_context_cache().contexts(name)
+        self.lock_context_cache().contexts_for_key(name)
     }
 
     /// Records the causal context that a read returned. It replaces `sent`, the contexts that the
@@ -181,13 +181,13 @@ impl Session {
 
     /// Returns false if the session holds so many causal contexts for the key that a read must merge
     /// them before the next write.
-    pub(crate) fn can_begin_write(&self, name: &BucketKey) -> bool {
-        self.lock_context_cache().can_begin_write(name)
+    pub(crate) fn has_room_for_write_context(&self, name: &BucketKey) -> bool {
+        self.lock_context_cache().has_room_for_write_context(name)
     }
 
     /// Counts a write to this key as in progress, until the returned guard is dropped.
-    pub(crate) fn begin_write(self, key: BucketKey) -> Result<PendingWriteGuard> {
-        let Ok(context) = self.lock_context_cache().register_write(&key) else {
+    pub(crate) fn track_pending_write(self, key: BucketKey) -> Result<PendingWriteGuard> {
+        let Ok(context) = self.lock_context_cache().register_pending_write(&key) else {
             let message = "this session has too many writes to this key in progress";
             return Err(ErrorBody::overloaded(Limit::SessionContexts, message).into());
         };
@@ -224,7 +224,7 @@ impl PendingWriteGuard {
     /// Forgets the key if a node rejected the session's context, which belongs to an old bucket generation.
     pub(crate) fn forget_rejected_context(&self, rejected: Option<&Context>) {
         if rejected == self.context.as_ref() {
-            self.session.forget_record(&self.key);
+            self.session.forget_key_contexts(&self.key);
         }
     }
 
@@ -238,7 +238,12 @@ impl PendingWriteGuard {
 
     /// Records the acknowledgement of a write that was sent with the context `sent`. `unread` is true if
     /// the key also has values of other writers.
-    pub(crate) fn record_ack(&self, sent: Option<&Context>, reply: &WriteReply, unread: bool) {
+    pub(crate) fn record_write_ack(
+        &self,
+        sent: Option<&Context>,
+        reply: &WriteReply,
+        unread: bool,
+    ) {
         let context = reply.unread_context.as_ref().unwrap_or(&reply.context);
         let observed = ObservedContext {
             context: Context::from_bytes(context.clone()),
@@ -247,12 +252,14 @@ impl PendingWriteGuard {
         };
         self.session
             .lock_context_cache()
-            .record_write(&self.key, sent, observed);
+            .record_write_ack(&self.key, sent, observed);
     }
 }
 
 impl Drop for PendingWriteGuard {
     fn drop(&mut self) {
-        self.session.lock_context_cache().end_write(&self.key);
+        self.session
+            .lock_context_cache()
+            .unregister_pending_write(&self.key);
     }
 }

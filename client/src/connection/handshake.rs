@@ -12,7 +12,7 @@ use crate::{
     tls::{Alpn, Credentials},
     transport::{
         ConnectFailure, DnsFailure, close, connect,
-        connect_failure::{describe_connection_error, is_expiry_alert, is_tls_alert},
+        connect_failure::{describe_connection_error, is_certificate_expired_alert, is_tls_alert},
     },
 };
 use quorate_wire::{
@@ -20,14 +20,14 @@ use quorate_wire::{
 };
 
 /// A connection on which client and node have exchanged their Hello messages.
-pub(crate) struct NewConnection {
+pub(crate) struct EstablishedConnection {
     pub(crate) connection: Connection,
     pub(crate) streams: (SendStream, RecvStream),
     pub(crate) reader: FrameReader,
     pub(crate) reply: HelloReply,
 }
 
-impl NewConnection {
+impl EstablishedConnection {
     pub(crate) fn site(&self) -> &str {
         match self.reply.site.as_str() {
             "" => MAIN_SITE,
@@ -36,7 +36,7 @@ impl NewConnection {
     }
 
     /// Closes the connection unless the node is in `site`.
-    pub(crate) fn require_site(self, site: &str) -> Result<Self, DialError> {
+    pub(crate) fn close_unless_in_site(self, site: &str) -> Result<Self, DialError> {
         if self.site() == site {
             return Ok(self);
         }
@@ -66,7 +66,7 @@ fn access_denied_error(message: impl Into<Box<dyn Error>>) -> DialError {
     }
 }
 
-const fn certificate_rejected(message: String) -> DialError {
+const fn certificate_rejected_error(message: String) -> DialError {
     DialError {
         message,
         cause: DialErrorKind::CertificateRejected,
@@ -79,13 +79,13 @@ pub(crate) async fn connect_to_node(
     credentials: &Credentials,
     link: &NodeLink,
     ring_epoch: u64,
-) -> Result<NewConnection, DialError> {
+) -> Result<EstablishedConnection, DialError> {
     let config = credentials
         .client_config(Alpn::Client, link.name.as_deref())
         .map_err(access_denied_error)?;
     let connected = connect(endpoint, &config, &link.address).await;
     let connection = connected.map_err(|failure| match failure {
-        ConnectFailure::Connection(why) => classify_error(&why),
+        ConnectFailure::Connection(why) => dial_error_from_quic(&why),
         ConnectFailure::NoResponse | ConnectFailure::CachedAddress(DnsFailure::Slow, _) => {
             DialError::timed_out(link)
         }
@@ -96,7 +96,7 @@ pub(crate) async fn connect_to_node(
         | ConnectFailure::Refused) => transient_dial_error(other),
     })?;
     match exchange_hello(&connection, credentials, ring_epoch).await {
-        Ok((streams, reader, reply)) => Ok(NewConnection {
+        Ok((streams, reader, reply)) => Ok(EstablishedConnection {
             connection,
             streams,
             reader,
@@ -107,7 +107,7 @@ pub(crate) async fn connect_to_node(
             // stream error.
             let why = connection
                 .close_reason()
-                .map_or(why, |gone| classify_error(&gone));
+                .map_or(why, |gone| dial_error_from_quic(&gone));
             connection.close(close::HELLO.into(), b"");
             Err(why)
         }
@@ -135,7 +135,9 @@ async fn exchange_hello(
     match frame.kind {
         kind::HELLO_REPLY => {
             let reply: HelloReply = decode_body(&frame.body).map_err(transient_dial_error)?;
-            reply.check(identity.cluster).map_err(access_denied_error)?;
+            reply
+                .check_cluster_and_protocol(identity.cluster)
+                .map_err(access_denied_error)?;
             Ok(((send, receive), reader, reply))
         }
         kind::ERROR => {
@@ -165,9 +167,9 @@ async fn read_first_frame(
 }
 
 /// Converts a QUIC connection error. Only problems with certificates or roles count as permanent.
-fn classify_error(why: &ConnectionError) -> DialError {
+fn dial_error_from_quic(why: &ConnectionError) -> DialError {
     match why {
-        ConnectionError::TransportError(local) if is_expiry_alert(local.code) => {
+        ConnectionError::TransportError(local) if is_certificate_expired_alert(local.code) => {
             access_denied_error(describe_connection_error(why))
         }
         ConnectionError::TransportError(local) if is_tls_alert(local.code) => {
@@ -178,7 +180,7 @@ fn classify_error(why: &ConnectionError) -> DialError {
             ))
         }
         ConnectionError::ConnectionClosed(remote) if is_tls_alert(remote.error_code) => {
-            certificate_rejected(format!(
+            certificate_rejected_error(format!(
                 "the node rejected the client certificate ({}): check cert and key in the profile",
                 String::from_utf8_lossy(&remote.reason).escape_debug()
             ))
@@ -193,7 +195,7 @@ fn classify_error(why: &ConnectionError) -> DialError {
         ConnectionError::ApplicationClosed(remote)
             if remote.error_code == quinn::VarInt::from_u32(close::ACCESS_ENDED) =>
         {
-            certificate_rejected(format!(
+            certificate_rejected_error(format!(
                 "{}: ask an admin for a new one (quorate tls client), under another name if the \
                  whole user was revoked",
                 String::from_utf8_lossy(&remote.reason).escape_debug()

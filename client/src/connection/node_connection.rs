@@ -38,7 +38,7 @@ use quorate_wire::{
 const SEND_BUFFER_BYTES_MAX: usize = 8 << 20;
 /// The maximum number of outstanding requests on one connection. It exceeds what a node accepts from
 /// all its clients together.
-const REQUESTS_MAX: usize = 16_384;
+const OUTSTANDING_REQUESTS_MAX: usize = 16_384;
 /// Long polls are sent in groups of this size, with at most two groups not yet read by the node. Otherwise an
 /// ordinary request could queue behind thousands of long polls.
 const LONG_POLLS_PER_BATCH: u16 = 64;
@@ -52,7 +52,7 @@ const GET_RESPONSES_PER_YIELD: usize = 32;
 /// yields between groups, and in a busy program each yield adds delay.
 const RESPONSE_BATCHES_PER_READ_MAX: usize = 4;
 /// If requests are outstanding and nothing arrives for this long, the client probes the node.
-const PROBE_AFTER: Duration = Duration::from_millis(200);
+const LIVENESS_PROBE_AFTER: Duration = Duration::from_millis(200);
 /// A node that sends nothing for this long counts as dead. Even a busy node acknowledges the client's
 /// probe request within a few milliseconds, at the QUIC level.
 const UNRESPONSIVE_AFTER: Duration = Duration::from_millis(700);
@@ -77,12 +77,12 @@ struct ConnectionState {
     unsent: usize,
     pending: PendingRequests<oneshot::Sender<Frame>>,
     closed: bool,
-    liveness: Liveness,
+    liveness: LivenessProbeState,
 }
 
 /// When the last datagram from the node arrived, and whether the client has probed the node since.
 #[derive(Debug)]
-struct Liveness {
+struct LivenessProbeState {
     datagrams: u64,
     last_received: Instant,
     probe_sent: bool,
@@ -107,7 +107,7 @@ impl NodeConnection {
     /// Spawns the connection's reading and writing tasks in `tracker`, after the exchange of Hello.
     /// `reader` may already contain bytes that followed the node's Hello. The callback `on_ring_update`
     /// receives the node's name and every ring update that the node pushes.
-    pub(crate) fn start(
+    pub(crate) fn spawn_io_tasks(
         quic: Connection,
         hello: &quorate_wire::HelloReply,
         send: SendStream,
@@ -125,7 +125,7 @@ impl NodeConnection {
                 unsent: 0,
                 pending: PendingRequests::new(),
                 closed: false,
-                liveness: Liveness {
+                liveness: LivenessProbeState {
                     datagrams: 0,
                     last_received: Instant::now(),
                     probe_sent: false,
@@ -147,7 +147,7 @@ impl NodeConnection {
     }
 
     /// The node's name, from its Hello message.
-    pub(crate) fn node(&self) -> &str {
+    pub(crate) fn node_name(&self) -> &str {
         &self.node
     }
 
@@ -168,7 +168,7 @@ impl NodeConnection {
 
     /// Appends a request to the outgoing buffer. The writing task sends it unless the connection is lost.
     pub(crate) fn send(self: &Arc<Self>, request: &Request) -> Result<PendingResponse, SendError> {
-        let request = request.for_protocol(self.protocol);
+        let request = request.downgrade_for_protocol(self.protocol);
         let (sender, receiver) = oneshot::channel();
         let (id, was_empty) = {
             let mut shared = self.lock_state();
@@ -178,7 +178,7 @@ impl NodeConnection {
             if shared.send_buffer.len() > SEND_BUFFER_BYTES_MAX {
                 return Err(SendError::Full(Limit::LaneBytes));
             }
-            if shared.pending.len() >= REQUESTS_MAX {
+            if shared.pending.len() >= OUTSTANDING_REQUESTS_MAX {
                 return Err(SendError::Full(Limit::LaneRequests));
             }
             let was_empty = shared.send_buffer.is_empty();
@@ -202,7 +202,7 @@ impl NodeConnection {
     }
 
     /// Waits until a long poll may be sent, or the connection is closed. Cancel-safe.
-    pub(crate) async fn admit_long_poll(&self) {
+    pub(crate) async fn wait_to_send_long_poll(&self) {
         if let Ok(permit) = self.long_poll_permits.acquire().await {
             permit.forget();
             self.unread_long_polls.add_permits(1);
@@ -242,7 +242,7 @@ impl NodeConnection {
     }
 
     /// Cancels a request whose response is no longer needed: frees its slot and tells the node.
-    fn cancel(&self, id: u64) {
+    fn cancel_request(&self, id: u64) {
         let mut shared = self.lock_state();
         let waited = shared.pending.take(id).is_some();
         if waited && !shared.closed {
@@ -273,7 +273,7 @@ impl NodeConnection {
 
     /// Closes the connection if requests are outstanding and no datagrams arrive. Call this often, because
     /// QUIC alone takes half a minute to detect a killed node.
-    pub(crate) fn check_liveness(self: &Arc<Self>, now: Instant) {
+    pub(crate) fn probe_or_close_if_unresponsive(self: &Arc<Self>, now: Instant) {
         let datagrams = self.quic.stats().udp_rx.datagrams;
         let unresponsive_for = {
             let mut shared = self.lock_state();
@@ -283,19 +283,21 @@ impl NodeConnection {
             let idle = shared.pending.is_empty();
             let liveness = &mut shared.liveness;
             if idle || datagrams != liveness.datagrams {
-                *liveness = Liveness {
+                *liveness = LivenessProbeState {
                     datagrams,
                     last_received: now,
                     probe_sent: false,
                 };
                 return;
             }
-            if !liveness.probe_sent && now.duration_since(liveness.last_received) > PROBE_AFTER {
+            if !liveness.probe_sent
+                && now.duration_since(liveness.last_received) > LIVENESS_PROBE_AFTER
+            {
                 // This process may have been paused, so give the node the full time to respond to the probe.
-                liveness.last_received = now - PROBE_AFTER;
+                liveness.last_received = now - LIVENESS_PROBE_AFTER;
             }
             let unresponsive_for = now.duration_since(liveness.last_received);
-            if unresponsive_for < PROBE_AFTER
+            if unresponsive_for < LIVENESS_PROBE_AFTER
                 || (liveness.probe_sent && unresponsive_for < UNRESPONSIVE_AFTER)
             {
                 return;
@@ -359,7 +361,7 @@ impl NodeConnection {
                     }
                 }
             }
-            deliver_responses(self.match_responses(&mut frames, &on_ring_update)).await;
+            deliver_responses(self.match_responses_to_callers(&mut frames, &on_ring_update)).await;
             match receive.read_chunks(&mut chunks).await {
                 Ok(Some(count)) => {
                     let full = chunks.iter_mut().take(count);
@@ -376,7 +378,7 @@ impl NodeConnection {
     }
 
     /// Pairs each response frame with its waiting caller, and passes pushed rings to `on_ring_update`.
-    fn match_responses(
+    fn match_responses_to_callers(
         &self,
         frames: &mut Vec<Frame>,
         on_ring_update: impl Fn(&str, &[u8]),
@@ -435,7 +437,7 @@ impl PendingResponse {
 impl Drop for PendingResponse {
     fn drop(&mut self) {
         if !self.is_complete {
-            self.connection.cancel(self.id);
+            self.connection.cancel_request(self.id);
         }
     }
 }

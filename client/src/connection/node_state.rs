@@ -24,7 +24,7 @@ use crate::{
 };
 
 /// Requests fail over to other nodes once a connection attempt has taken this long. The attempt continues.
-pub(crate) const FAILOVER_AFTER: Duration = Duration::from_secs(1);
+pub(crate) const SLOW_DIAL_FAILOVER_AFTER: Duration = Duration::from_secs(1);
 /// How long a request waits for a connection attempt that is already overdue.
 const OVERDUE_DIAL_WAIT: Duration = Duration::from_millis(100);
 
@@ -66,7 +66,7 @@ impl DialError {
     }
 
     /// Converts a permanent failure to a [`ConnectError`]. Returns `None` if another attempt may succeed.
-    pub(crate) fn permanent_error(&self, node: &str) -> Option<ConnectError> {
+    pub(crate) fn connect_error_if_permanent(&self, node: &str) -> Option<ConnectError> {
         let message = format!("{node}: {self}");
         match self.cause {
             DialErrorKind::Transient | DialErrorKind::TimedOut => None,
@@ -160,29 +160,29 @@ impl NodeLink {
     }
 
     pub(crate) fn on_dial_started(&self, now: Instant) {
-        self.dial_state().began = Some(now);
+        self.lock_dial_state().began = Some(now);
     }
 
     /// Returns the time at which a request stops waiting for this connection and tries another node.
-    pub(crate) fn failover_deadline(&self, now: Instant) -> Instant {
+    pub(crate) fn dial_failover_deadline(&self, now: Instant) -> Instant {
         let is_dialling = self.dial_lock.try_lock().is_err();
         let began = self
-            .dial_state()
+            .lock_dial_state()
             .began
             .filter(|_| is_dialling)
             .unwrap_or(now);
-        (began + FAILOVER_AFTER).max(now + OVERDUE_DIAL_WAIT)
+        (began + SLOW_DIAL_FAILOVER_AFTER).max(now + OVERDUE_DIAL_WAIT)
     }
 
     pub(crate) fn on_connected(&self, connection: Arc<NodeConnection>) {
-        let mut dial_state = self.dial_state();
+        let mut dial_state = self.lock_dial_state();
         dial_state.last_failure = None;
         dial_state.backoff = None;
         self.connection.store(Some(connection));
     }
 
     pub(crate) fn on_dial_failed(&self, error: DialError, now: Instant, seed: u64) {
-        let mut dial_state = self.dial_state();
+        let mut dial_state = self.lock_dial_state();
         let backoff = dial_state.backoff.get_or_insert_with(|| Backoff::new(seed));
         let pause = backoff.next_delay();
         dial_state.last_failure = Some((error, now + pause));
@@ -190,14 +190,14 @@ impl NodeLink {
 
     /// Returns the error of the last connection attempt during the backoff after it; otherwise `None`.
     pub(crate) fn dial_error_during_backoff(&self, now: Instant) -> Option<DialError> {
-        let dial_state = self.dial_state();
+        let dial_state = self.lock_dial_state();
         let (error, until) = dial_state.last_failure.as_ref()?;
         (now < *until).then(|| error.clone())
     }
 
     /// The error of the last connection attempt, if it failed.
-    pub(crate) fn last_error(&self) -> Option<DialError> {
-        self.dial_state()
+    pub(crate) fn last_dial_error(&self) -> Option<DialError> {
+        self.lock_dial_state()
             .last_failure
             .as_ref()
             .map(|(error, _)| error.clone())
@@ -211,7 +211,7 @@ impl NodeLink {
             .load()
             .as_ref()
             .and_then(|connection| connection.unsent_request_count());
-        let mut stats = self.stats();
+        let mut stats = self.lock_stats();
         if stats
             .rtt_measured_at
             .is_none_or(|at| now >= at + RTT_SAMPLE_INTERVAL)
@@ -250,7 +250,7 @@ impl NodeLink {
     fn request_background_dial(&self) -> LinkHealth {
         self.is_dial_requested.store(true, Ordering::Relaxed);
         // A lost connection means that the node is down, until a new attempt succeeds.
-        if self.connection.load().is_some() || self.dial_state().last_failure.is_some() {
+        if self.connection.load().is_some() || self.lock_dial_state().last_failure.is_some() {
             LinkHealth::Down
         } else {
             LinkHealth::Untried
@@ -259,7 +259,7 @@ impl NodeLink {
 
     /// Records that the node has rejected a request because it is draining, so that routing avoids it.
     pub(crate) fn mark_draining(&self, now: Instant) {
-        self.stats().draining_until = Some(now + AVOID_DRAINING_FOR);
+        self.lock_stats().draining_until = Some(now + AVOID_DRAINING_FOR);
     }
 
     /// Whether the maintenance task should connect to the node.
@@ -271,8 +271,8 @@ impl NodeLink {
     }
 
     /// Counts a new request to the node as outstanding, until the returned guard is dropped.
-    pub(crate) fn begin_request(self: &Arc<Self>, now: Instant) -> InFlightGuard {
-        let mut stats = self.stats();
+    pub(crate) fn track_in_flight_request(self: &Arc<Self>, now: Instant) -> InFlightGuard {
+        let mut stats = self.lock_stats();
         if stats.in_flight == 0 {
             stats.waiting_since = Some(now);
         }
@@ -281,22 +281,22 @@ impl NodeLink {
     }
 
     /// Records the latency of a response from the node.
-    pub(crate) fn record_response(&self, took: Duration, now: Instant) {
-        let mut stats = self.stats();
+    pub(crate) fn record_response_latency(&self, took: Duration, now: Instant) {
+        let mut stats = self.lock_stats();
         stats.latency.record(took, now);
         stats.waiting_since = Some(now);
     }
 
     /// How long a response may take before the node counts as slow.
     pub(crate) fn slow_threshold(&self) -> Duration {
-        self.stats().latency.slow_threshold()
+        self.lock_stats().latency.slow_threshold()
     }
 
-    fn stats(&self) -> MutexGuard<'_, NodeStats> {
+    fn lock_stats(&self) -> MutexGuard<'_, NodeStats> {
         self.stats.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn dial_state(&self) -> MutexGuard<'_, DialState> {
+    fn lock_dial_state(&self) -> MutexGuard<'_, DialState> {
         self.dial_state
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
@@ -309,7 +309,7 @@ pub(crate) struct InFlightGuard(Arc<NodeLink>);
 
 impl Drop for InFlightGuard {
     fn drop(&mut self) {
-        self.0.stats().in_flight -= 1;
+        self.0.lock_stats().in_flight -= 1;
     }
 }
 
@@ -321,16 +321,19 @@ mod tests {
     fn failover_deadline_counts_from_start_of_shared_dial() {
         let link = NodeLink::new(None, "a:1".to_owned());
         let start = Instant::now();
-        let late = start + 3 * FAILOVER_AFTER;
+        let late = start + 3 * SLOW_DIAL_FAILOVER_AFTER;
         let guard = link.dial_lock.try_lock().unwrap();
         link.on_dial_started(start);
         assert_eq!(
-            link.failover_deadline(start + FAILOVER_AFTER / 2),
-            start + FAILOVER_AFTER
+            link.dial_failover_deadline(start + SLOW_DIAL_FAILOVER_AFTER / 2),
+            start + SLOW_DIAL_FAILOVER_AFTER
         );
-        assert_eq!(link.failover_deadline(late), late + OVERDUE_DIAL_WAIT);
+        assert_eq!(link.dial_failover_deadline(late), late + OVERDUE_DIAL_WAIT);
         drop(guard);
-        assert_eq!(link.failover_deadline(late), late + FAILOVER_AFTER);
+        assert_eq!(
+            link.dial_failover_deadline(late),
+            late + SLOW_DIAL_FAILOVER_AFTER
+        );
     }
 
     #[test]
@@ -339,16 +342,16 @@ mod tests {
         let start = Instant::now();
         let unresponsive = |at| link.routing_candidate(true, at).unresponsive;
         for _ in 0..50 {
-            let request = link.begin_request(start);
-            link.record_response(Duration::from_millis(1), start);
+            let request = link.track_in_flight_request(start);
+            link.record_response_latency(Duration::from_millis(1), start);
             drop(request);
         }
         let later = start + Duration::from_mins(1);
         assert!(!unresponsive(later), "no request is outstanding");
-        let request = link.begin_request(later);
+        let request = link.track_in_flight_request(later);
         assert!(!unresponsive(later + Duration::from_millis(50)));
         assert!(unresponsive(later + Duration::from_millis(100)));
-        link.record_response(Duration::from_millis(90), later + Duration::from_millis(90));
+        link.record_response_latency(Duration::from_millis(90), later + Duration::from_millis(90));
         assert!(!unresponsive(later + Duration::from_millis(100)));
         drop(request);
         assert_eq!(link.routing_candidate(true, later).in_flight, 0);

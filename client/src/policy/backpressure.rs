@@ -24,7 +24,7 @@ use crate::policy::retry::RetryBudget;
 const BYTES_PER_PERMIT: usize = 32 << 10;
 /// An operation is admitted only if half its timeout, or at least this much, remains. A write that is sent
 /// just before its deadline would have an unknown outcome.
-const REQUIRED_TIME_LEFT_MAX: Duration = Duration::from_secs(2);
+const TIME_LEFT_TO_ADMIT_CAP: Duration = Duration::from_secs(2);
 /// The queue counts as stalled after this many consecutive checks without progress. Elapsed time would be
 /// misleading if the caller blocked its runtime, and has yet to process the responses that arrived.
 const CHECKS_UNTIL_STALLED: u32 = 4;
@@ -47,7 +47,7 @@ impl OperationTimeout {
 
 /// An operation's slot among those in flight. Dropping it admits the next queued operation.
 #[derive(Debug)]
-pub(crate) struct Permit {
+pub(crate) struct AdmissionPermit {
     /// The part of the timeout that remains after queueing.
     pub(crate) time_left: Duration,
     _permits: OwnedSemaphorePermit,
@@ -75,21 +75,21 @@ impl AdmissionQueue {
 
     /// Records that the cluster has served an operation. Timeouts do not count as progress, or a long queue
     /// would take many timeout periods to fail when the cluster is down.
-    pub(crate) fn record_progress(&self) {
+    pub(crate) fn record_operation_served(&self) {
         self.completed.fetch_add(1, Ordering::Relaxed);
         self.retry_budget.refill_after_success();
     }
 
     /// Waits until an operation may start. `bytes` is the size of its value.
-    pub(crate) async fn admit(
+    pub(crate) async fn wait_for_admission(
         &self,
         bytes: usize,
         limit: OperationTimeout,
-    ) -> Result<Permit, ErrorBody> {
+    ) -> Result<AdmissionPermit, ErrorBody> {
         let count = (1 + bytes / BYTES_PER_PERMIT).min(self.capacity);
         let count = u32::try_from(count).unwrap_or(u32::MAX);
         if let Ok(permits) = self.permits.clone().try_acquire_many_owned(count) {
-            return Ok(Permit {
+            return Ok(AdmissionPermit {
                 time_left: limit.duration(),
                 _permits: permits,
             });
@@ -111,28 +111,28 @@ impl AdmissionQueue {
         })
     }
 
-    async fn acquire_with_timeout(&self, count: u32, limit: Duration) -> Option<Permit> {
+    async fn acquire_with_timeout(&self, count: u32, limit: Duration) -> Option<AdmissionPermit> {
         let began = Instant::now();
-        let reserve = (limit / 2).min(REQUIRED_TIME_LEFT_MAX);
+        let reserve = (limit / 2).min(TIME_LEFT_TO_ADMIT_CAP);
         let acquire = self.permits.clone().acquire_many_owned(count);
         let permits = timeout(limit.saturating_sub(reserve), acquire)
             .await
             .ok()?
             .ok()?;
         let time_left = limit.saturating_sub(began.elapsed());
-        (time_left >= reserve).then_some(Permit {
+        (time_left >= reserve).then_some(AdmissionPermit {
             time_left,
             _permits: permits,
         })
     }
 
-    async fn acquire_unless_stalled(&self, count: u32, limit: Duration) -> Option<Permit> {
+    async fn acquire_unless_stalled(&self, count: u32, limit: Duration) -> Option<AdmissionPermit> {
         let mut acquire = pin!(self.permits.clone().acquire_many_owned(count));
         let mut stalls = 0;
         while stalls < CHECKS_UNTIL_STALLED {
             let before = self.completed.load(Ordering::Relaxed);
             if let Ok(permits) = timeout(limit / CHECKS_UNTIL_STALLED, &mut acquire).await {
-                return Some(Permit {
+                return Some(AdmissionPermit {
                     time_left: limit,
                     _permits: permits.ok()?,
                 });

@@ -14,9 +14,9 @@ use tokio::time::Instant;
 /// The estimate expires, because of clock drift, if no fast response has confirmed it for this long.
 const ESTIMATE_TTL: Duration = Duration::from_mins(1);
 /// How long to cache a response in which the node did not know the cluster's time.
-const NO_ESTIMATE_CACHE_TTL: Duration = Duration::from_secs(1);
+const UNKNOWN_TIME_CACHE_TTL: Duration = Duration::from_secs(1);
 /// A response that takes longer than this gives only a lower bound on the cluster's time.
-const PRECISE_RTT_MAX: Duration = Duration::from_millis(250);
+const PRECISE_ESTIMATE_RTT_MAX: Duration = Duration::from_millis(250);
 
 #[derive(Debug, Default)]
 pub(crate) struct ClusterClock(Mutex<Option<TimeEstimate>>);
@@ -38,7 +38,8 @@ impl TimeEstimate {
 
     fn is_fresh(&self, now: Instant, wall: SystemTime) -> bool {
         let was_suspended =
-            self.wall + now.saturating_duration_since(self.observed_at) + PRECISE_RTT_MAX < wall;
+            self.wall + now.saturating_duration_since(self.observed_at) + PRECISE_ESTIMATE_RTT_MAX
+                < wall;
         now <= self.fresh_until && !was_suspended
     }
 }
@@ -59,8 +60,8 @@ impl ClusterClock {
         let reported = Duration::from_millis(time_ms);
         let time = expected.map_or(reported, |time| time.clamp(reported, reported + took));
         let fresh_until = match time_ms {
-            0 => now + NO_ESTIMATE_CACHE_TTL,
-            _ if took <= PRECISE_RTT_MAX => now + ESTIMATE_TTL,
+            0 => now + UNKNOWN_TIME_CACHE_TTL,
+            _ if took <= PRECISE_ESTIMATE_RTT_MAX => now + ESTIMATE_TTL,
             _ => current.map_or(now, |current| current.fresh_until),
         };
         *estimate = Some(TimeEstimate {

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 const SLOW_THRESHOLD_MIN: Duration = Duration::from_millis(30);
 const SLOW_THRESHOLD_MAX: Duration = Duration::from_secs(1);
 /// Time without a sample after which the expected latency is halved.
-const HALF_LIFE: Duration = Duration::from_secs(2);
+const IDLE_DECAY_HALF_LIFE: Duration = Duration::from_secs(2);
 
 /// The smoothed mean and deviation of one node's latency.
 #[derive(Clone, Copy, Debug, Default)]
@@ -39,7 +39,7 @@ impl LatencyEstimator {
         let Some(at) = self.last_sample_at else {
             return Duration::ZERO;
         };
-        let halves = now.duration_since(at).as_secs() / HALF_LIFE.as_secs();
+        let halves = now.duration_since(at).as_secs() / IDLE_DECAY_HALF_LIFE.as_secs();
         let halves = u32::try_from(halves).unwrap_or(u32::MAX);
         Duration::from_micros(self.mean_us.checked_shr(halves).unwrap_or(0))
     }
@@ -82,9 +82,9 @@ mod tests {
         assert_eq!(latency.expected_latency(now), Duration::ZERO);
         latency.record(Duration::from_millis(800), now);
         assert_eq!(latency.expected_latency(now), Duration::from_millis(800));
-        let later = now + 3 * HALF_LIFE;
+        let later = now + 3 * IDLE_DECAY_HALF_LIFE;
         assert_eq!(latency.expected_latency(later), Duration::from_millis(100));
-        let much_later = now + 1000 * HALF_LIFE;
+        let much_later = now + 1000 * IDLE_DECAY_HALF_LIFE;
         assert_eq!(latency.expected_latency(much_later), Duration::ZERO);
     }
 }

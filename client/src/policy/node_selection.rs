@@ -71,15 +71,15 @@ const DEGRADED_LATENCY_MARGIN: Duration = Duration::from_millis(10);
 pub(crate) const NEARBY_RTT_MARGIN: Duration = Duration::from_millis(5);
 /// The first replica coordinates a write unless the second would be faster by more than this
 /// factor.
-const WRITE_REROUTE_FACTOR: u64 = 3;
+const WRITE_REROUTE_LATENCY_FACTOR: u64 = 3;
 /// A get prefers a node that already has unsent requests, to share their packets, up to this many
 /// requests. Larger batches would leave other nodes idle.
 const BATCHED_REQUESTS_MAX: usize = 48;
 /// A get does not prefer a node for batching if that node is slower than the fastest by this factor.
-const BATCH_LATENCY_FACTOR: u32 = 2;
+const BATCHING_NODE_SLOWDOWN_MAX: u32 = 2;
 /// A get does not prefer a node for batching if the node's latency exceeds this. Saving packets would
 /// not speed up such a node.
-const BATCH_LATENCY_MAX: Duration = Duration::from_millis(20);
+const BATCHING_NODE_LATENCY_MAX: Duration = Duration::from_millis(20);
 
 impl Candidate {
     /// Estimates the latency of one more request to this node, in microseconds.
@@ -95,13 +95,13 @@ impl Candidate {
         self.unresponsive || slow < self.latency
     }
 
-    fn can_join_batch(&self, fastest: Duration) -> bool {
-        let latency_max = BATCH_LATENCY_MAX.min(fastest * BATCH_LATENCY_FACTOR);
+    fn can_batch_with_unsent_requests(&self, fastest: Duration) -> bool {
+        let latency_max = BATCHING_NODE_LATENCY_MAX.min(fastest * BATCHING_NODE_SLOWDOWN_MAX);
         (1..BATCHED_REQUESTS_MAX).contains(&self.unsent) && self.latency <= latency_max
     }
 
     /// Ranks a candidate by its health and by whether it is a replica; the lowest class is the best.
-    fn rank(&self, fastest: Duration) -> u8 {
+    fn health_and_replica_rank(&self, fastest: Duration) -> u8 {
         let rank = match self.health {
             LinkHealth::Up if self.is_degraded(fastest) => 4,
             LinkHealth::Up => 0,
@@ -128,7 +128,7 @@ fn lowest_latency(candidates: &[Candidate]) -> Duration {
 
 /// True for a replica that is not down, unresponsive or slow: no other node can rank higher.
 pub(crate) fn is_healthy_replica(candidates: &[Candidate], at: usize) -> bool {
-    candidates[at].rank(lowest_latency(candidates)) <= 1
+    candidates[at].health_and_replica_rank(lowest_latency(candidates)) <= 1
 }
 
 /// Returns the index of the best candidate, or `None` if there is none. `random` supplies 64 random bits.
@@ -138,7 +138,7 @@ pub(crate) fn pick_best_node(
     random: u64,
 ) -> Option<usize> {
     let fastest = lowest_latency(candidates);
-    let rank = |one: &Candidate| one.rank(fastest);
+    let rank = |one: &Candidate| one.health_and_replica_rank(fastest);
     let best = candidates.iter().map(rank).min()?;
     let mut tied: SmallVec<[usize; 4]> = (0..candidates.len())
         .filter(|at| rank(&candidates[*at]) == best)
@@ -148,13 +148,13 @@ pub(crate) fn pick_best_node(
     let cost = |at: &usize| candidates[*at].expected_delay_us();
     match preference {
         SelectionPolicy::First => match tied[..] {
-            [first, second, ..] if WRITE_REROUTE_FACTOR * cost(&second) < cost(&first) => {
+            [first, second, ..] if WRITE_REROUTE_LATENCY_FACTOR * cost(&second) < cost(&first) => {
                 Some(second)
             }
             _ => tied.first().copied(),
         },
         SelectionPolicy::LowestDelay | SelectionPolicy::Batched => {
-            let can_batch = |at: &usize| candidates[*at].can_join_batch(fastest);
+            let can_batch = |at: &usize| candidates[*at].can_batch_with_unsent_requests(fastest);
             if preference == SelectionPolicy::Batched
                 && let Some(open) = tied.iter().copied().find(can_batch)
             {
@@ -291,7 +291,7 @@ mod tests {
         // All nodes are equally slow.
         let mut slow = [replica(), batch(1)];
         for one in &mut slow {
-            one.latency = BATCH_LATENCY_MAX + MS;
+            one.latency = BATCHING_NODE_LATENCY_MAX + MS;
         }
         assert_eq!(pick_counts(&slow, SelectionPolicy::Batched), [3000, 0]);
     }

@@ -41,7 +41,7 @@ impl Backoff {
 
 /// What to do after an error from a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum RetryPolicy {
+pub(crate) enum RetryDecision {
     /// Do not retry: a retry would fail in the same way.
     Never,
     /// Retry on a few other nodes, since one of them may succeed.
@@ -50,7 +50,7 @@ pub(crate) enum RetryPolicy {
     UntilDeadline,
 }
 
-impl RetryPolicy {
+impl RetryDecision {
     pub(crate) const fn for_error_code(code: ErrorCode) -> Self {
         if matches!(code, ErrorCode::Unavailable | ErrorCode::Internal) {
             Self::FewNodes

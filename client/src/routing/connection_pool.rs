@@ -28,7 +28,7 @@ use crate::{
         handshake,
         io_runtime::IoRuntime,
         node_connection::NodeConnection,
-        node_state::{DialError, DialErrorKind, FAILOVER_AFTER, NodeLink},
+        node_state::{DialError, DialErrorKind, NodeLink, SLOW_DIAL_FAILOVER_AFTER},
     },
     contexts_and_ids::OpId,
     error::ConnectError,
@@ -40,7 +40,7 @@ use crate::{
     profile::Profile,
     routing::{
         long_poll_failover::RecentlyFailedNodes,
-        routing_table::{Route, RoutingTable, TimeAndRandomness},
+        routing_table::{RoutingTable, RoutingTarget, TimeAndRandomness},
     },
     tls::Credentials,
     transport,
@@ -60,7 +60,7 @@ const SEED_DIAL_STAGGER: Duration = Duration::from_millis(200);
 /// Timeout of a request for a newer ring.
 const RING_FETCH_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often the background task checks for unresponsive nodes, and reconnects to lost ones.
-const MAINTENANCE_PERIOD: Duration = Duration::from_millis(50);
+const CONNECTION_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The options set through a [`ClientBuilder`](crate::ClientBuilder).
 #[derive(Clone, Debug)]
@@ -132,7 +132,7 @@ impl Pool {
             clock: ClusterClock::default(),
             clock_sync_lock: tokio::sync::Mutex::default(),
             writers: Mutex::default(),
-            next_rng_seed: AtomicU64::new(random_seed()?),
+            next_rng_seed: AtomicU64::new(seed_from_os_rng()?),
             tracker: TaskTracker::new(),
             runtime,
             lock_tasks: TaskTracker::new(),
@@ -140,9 +140,14 @@ impl Pool {
             stop: stop.clone(),
             _stop_on_drop: stop.drop_guard(),
         });
-        match timeout(settings.timeout.duration(), pool.clone().bootstrap()).await {
+        match timeout(
+            settings.timeout.duration(),
+            pool.clone().connect_and_fetch_ring(),
+        )
+        .await
+        {
             Ok(result) => result?,
-            Err(_) => return Err(pool.connect_error()),
+            Err(_) => return Err(pool.explain_connect_failure()),
         }
         let maintenance = maintain_connections(Arc::downgrade(&pool), pool.stop.clone());
         // If the runtime shuts down, it drops this task and the guard, which closes the client.
@@ -154,7 +159,7 @@ impl Pool {
         Ok(pool)
     }
 
-    async fn bootstrap(self: Arc<Self>) -> Result<(), ConnectError> {
+    async fn connect_and_fetch_ring(self: Arc<Self>) -> Result<(), ConnectError> {
         let is_site_given = self.site.get().is_some();
         let mut seeds = self.initial_contact_nodes().to_vec();
         let mut rejection = None;
@@ -172,10 +177,10 @@ impl Pool {
                 continue;
             }
             // Retry only if a seed timed out, since it may just be slow. The caller's timeout ends this loop.
-            let mut errors = seeds.iter().filter_map(|link| link.last_error());
+            let mut errors = seeds.iter().filter_map(|link| link.last_dial_error());
             let is_slow = errors.any(|error| error.cause == DialErrorKind::TimedOut);
             if !is_slow || self.permanent_connect_error().is_some() {
-                return Err(rejection.unwrap_or_else(|| self.connect_error()));
+                return Err(rejection.unwrap_or_else(|| self.explain_connect_failure()));
             }
             sleep(SEED_DIAL_STAGGER).await;
         };
@@ -211,8 +216,9 @@ impl Pool {
                 None => {
                     let pool = self.clone();
                     let seed = seed.clone();
-                    dials
-                        .spawn(async move { (pool.connection_to(seed.clone()).await.err(), seed) });
+                    dials.spawn(async move {
+                        (pool.get_or_dial_connection(seed.clone()).await.err(), seed)
+                    });
                 }
             }
         }
@@ -265,18 +271,24 @@ impl Pool {
 
     fn permanent_connect_error(&self) -> Option<ConnectError> {
         let mut links = self.initial_contact_nodes().iter();
-        links.find_map(|link| link.last_error()?.permanent_error(&link.display_name()))
+        links.find_map(|link| {
+            link.last_dial_error()?
+                .connect_error_if_permanent(&link.display_name())
+        })
     }
 
     /// Explains why the client has not connected.
-    fn connect_error(&self) -> ConnectError {
+    fn explain_connect_failure(&self) -> ConnectError {
         let links = self.initial_contact_nodes();
         if let Some(connection) = links.iter().find_map(|link| link.connection()) {
-            return ConnectError::Ring(format!("{} did not respond in time", connection.node()));
+            return ConnectError::Ring(format!(
+                "{} did not respond in time",
+                connection.node_name()
+            ));
         }
         let why = |link: &Arc<NodeLink>| {
             let error = link
-                .last_error()
+                .last_dial_error()
                 .filter(|error| error.cause != DialErrorKind::TimedOut);
             let error = error.unwrap_or_else(|| DialError::timed_out(link));
             format!("{}: {error}", link.display_name())
@@ -288,8 +300,8 @@ impl Pool {
     }
 
     /// Returns the open connection to a node, or connects. Callable from any runtime. Waits at most
-    /// [`FAILOVER_AFTER`]; a slower attempt continues in the background, so that a retry can use it.
-    pub(crate) async fn connection_to(
+    /// [`SLOW_DIAL_FAILOVER_AFTER`]; a slower attempt continues in the background, so that a retry can use it.
+    pub(crate) async fn get_or_dial_connection(
         self: &Arc<Self>,
         link: Arc<NodeLink>,
     ) -> Result<Arc<NodeConnection>, DialError> {
@@ -313,7 +325,7 @@ impl Pool {
                 .await
                 .ok()?
         };
-        match timeout_at(link.failover_deadline(Instant::now()), dialled).await {
+        match timeout_at(link.dial_failover_deadline(Instant::now()), dialled).await {
             Ok(Some(result)) => result,
             Ok(None) => Err(DialError {
                 message: "this client was closed".to_owned(),
@@ -325,10 +337,10 @@ impl Pool {
 
     /// Makes one connection attempt. Must run on the client's own runtime, with `link.dial_lock` held.
     async fn dial(self: &Arc<Self>, link: &NodeLink) -> Result<Arc<NodeConnection>, DialError> {
-        let epoch = self.epoch();
+        let epoch = self.ring_epoch();
         let open = handshake::connect_to_node(&self.endpoint, &self.credentials, link, epoch);
         let mut open = Box::pin(timeout(DIAL_TIMEOUT, open));
-        let opened = if let Ok(opened) = timeout(FAILOVER_AFTER, &mut open).await {
+        let opened = if let Ok(opened) = timeout(SLOW_DIAL_FAILOVER_AFTER, &mut open).await {
             opened
         } else {
             self.mark_down(link, DialError::timed_out(link));
@@ -337,7 +349,7 @@ impl Pool {
         let opened = opened.unwrap_or_else(|_| Err(DialError::timed_out(link)));
         let opened = opened.and_then(|opened| {
             let site = self.site.get_or_init(|| opened.site().to_owned());
-            opened.require_site(site)
+            opened.close_unless_in_site(site)
         });
         match opened {
             Ok(opened) => {
@@ -352,7 +364,7 @@ impl Pool {
                 let (send, receive) = opened.streams;
                 let reader = opened.reader;
                 let tracker = &self.tracker;
-                let connection = NodeConnection::start(
+                let connection = NodeConnection::spawn_io_tasks(
                     quic,
                     hello,
                     send,
@@ -378,7 +390,7 @@ impl Pool {
     /// Records a failed connection attempt, so that routing avoids the node until it is connected again.
     fn mark_down(self: &Arc<Self>, link: &NodeLink, error: DialError) {
         tracing::debug!(node = link.display_name(), %error, "cannot connect");
-        link.on_dial_failed(error, Instant::now(), self.rng_seed());
+        link.on_dial_failed(error, Instant::now(), self.next_rng_seed());
         // The node may have a new address, so fetch the current ring from any connected node.
         if let Some(connection) = self.any_connection() {
             self.tracker.spawn(refresh_ring(self.clone(), connection));
@@ -388,7 +400,7 @@ impl Pool {
     /// The best node for a request among those not in `tried`.
     pub(crate) fn choose_node(
         &self,
-        route: Route<'_>,
+        route: RoutingTarget<'_>,
         preference: SelectionPolicy,
         tried: &[Arc<NodeLink>],
     ) -> Option<Arc<NodeLink>> {
@@ -399,16 +411,16 @@ impl Pool {
         let table = table.as_ref()?;
         let inputs = TimeAndRandomness {
             now: Instant::now(),
-            random: splitmix64(self.rng_seed()),
+            random: splitmix64(self.next_rng_seed()),
         };
         let chosen = table.choose_node(&self.seeds, route, preference, tried, inputs);
         chosen.cloned()
     }
 
     /// Records a bucket's replica count, so that later requests are spread over all its replicas.
-    pub(crate) fn record_replica_count(&self, bucket: &str, count: u8) {
+    pub(crate) fn cache_bucket_replica_count(&self, bucket: &str, count: u8) {
         if let Some(table) = self.routing_table.load().as_ref() {
-            table.record_replica_count(bucket, count);
+            table.cache_bucket_replica_count(bucket, count);
         }
     }
 
@@ -448,7 +460,7 @@ impl Pool {
         let frame = pending
             .wait_for_response()
             .await
-            .ok_or_else(|| format!("{} closed the connection", connection.node()))?;
+            .ok_or_else(|| format!("{} closed the connection", connection.node_name()))?;
         let response = Response::decode(frame.kind, &frame.body).map_err(|e| e.to_string())?;
         if let Response::Ring(reply) = &response {
             self.clock
@@ -461,7 +473,7 @@ impl Pool {
         let kind = response.kind();
         Err(format!(
             "{} responded with unexpected message kind {kind}",
-            connection.node()
+            connection.node_name()
         ))
     }
 
@@ -473,7 +485,10 @@ impl Pool {
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
         let old = self.routing_table.load_full();
-        if old.as_ref().is_none_or(|old| old.is_outdated_by(&ring)) {
+        if old
+            .as_ref()
+            .is_none_or(|old| old.is_outdated_by_ring(&ring))
+        {
             let mut table = RoutingTable::new(ring, self.site(), old.as_deref());
             if !self.discovers_nodes {
                 table.clear_members();
@@ -487,13 +502,13 @@ impl Pool {
         let table = self.routing_table.load();
         if let Some(link) = table
             .as_ref()
-            .and_then(|table| table.node_link_by_name(connection.node()))
+            .and_then(|table| table.node_link_by_name(connection.node_name()))
         {
             link.on_connected(connection);
         }
     }
 
-    fn epoch(&self) -> u64 {
+    fn ring_epoch(&self) -> u64 {
         self.routing_table
             .load()
             .as_ref()
@@ -549,7 +564,7 @@ impl Pool {
     }
 
     /// A new seed for random choices, different each time.
-    pub(crate) fn rng_seed(&self) -> u64 {
+    pub(crate) fn next_rng_seed(&self) -> u64 {
         self.next_rng_seed.fetch_add(1, Ordering::Relaxed)
     }
 }
@@ -577,7 +592,7 @@ fn random_bytes<const N: usize>() -> [u8; N] {
     bytes
 }
 
-fn random_seed() -> Result<u64, ConnectError> {
+fn seed_from_os_rng() -> Result<u64, ConnectError> {
     let mut seed = [0; 8];
     transport::fill_random(&mut seed)?;
     Ok(u64::from_le_bytes(seed))
@@ -589,7 +604,7 @@ async fn refresh_ring(pool: Arc<Pool>, connection: Arc<NodeConnection>) {
     match fetched.unwrap_or_else(|late| Err(late.to_string())) {
         Ok(ring) => pool.install_ring(ring),
         Err(error) => tracing::debug!(
-            node = connection.node(),
+            node = connection.node_name(),
             error,
             "cannot fetch the newer ring"
         ),
@@ -598,7 +613,7 @@ async fn refresh_ring(pool: Arc<Pool>, connection: Arc<NodeConnection>) {
 
 /// Closes unresponsive connections and reconnects to nodes in the background, until the client is dropped.
 async fn maintain_connections(pool: Weak<Pool>, stop: CancellationToken) {
-    let mut ticks = interval(MAINTENANCE_PERIOD);
+    let mut ticks = interval(CONNECTION_CHECK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         // Biased: stop immediately if the client is closed.
@@ -618,12 +633,12 @@ async fn maintain_connections(pool: Weak<Pool>, stop: CancellationToken) {
 fn check_connections(pool: &Arc<Pool>, now: Instant) {
     for link in pool.all_node_links() {
         if let Some(connection) = link.connection() {
-            connection.check_liveness(now);
+            connection.probe_or_close_if_unresponsive(now);
         } else if link.needs_dial(now) {
             let pool = pool.clone();
             pool.tracker.clone().spawn(async move {
                 // `dial` stores any error in the link, so the result is not needed here.
-                drop(pool.connection_to(link).await);
+                drop(pool.get_or_dial_connection(link).await);
             });
         }
     }

@@ -32,7 +32,7 @@ impl RecentlyFailedNodes {
 
     /// Chooses a node with `choose_except`, excluding both `tried` and recently failed nodes. If that
     /// excludes every node, forgets the failures and chooses again.
-    pub(crate) fn choose_node(
+    pub(crate) fn choose_node_avoiding_failed(
         &self,
         tried: &[Arc<NodeLink>],
         choose_except: impl Fn(&[Arc<NodeLink>]) -> Option<Arc<NodeLink>>,

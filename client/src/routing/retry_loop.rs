@@ -21,9 +21,9 @@ use crate::{
     policy::{
         backpressure::AdmissionQueue,
         node_selection::SelectionPolicy,
-        retry::{Backoff, RetryPolicy},
+        retry::{Backoff, RetryDecision},
     },
-    routing::{connection_pool::Pool, routing_table::Route},
+    routing::{connection_pool::Pool, routing_table::RoutingTarget},
 };
 use quorate_wire::{
     ErrorBody, ErrorCode, Frame, Limit, QueryRequest, QuerySource, Request, Response, RingReply,
@@ -34,7 +34,7 @@ use quorate_wire::{
 const NODE_SPECIFIC_ERRORS_MAX: u32 = 3;
 /// The timeout sent to a node is shorter than the client's by at most this margin, so that the node's
 /// response arrives before the client times out.
-const TIMEOUT_MARGIN_MAX: Duration = Duration::from_millis(100);
+const NODE_TIMEOUT_REDUCTION_MAX: Duration = Duration::from_millis(100);
 /// How much longer than a get a query waits before it is hedged to a second node.
 const QUERY_HEDGE_DELAY: Duration = Duration::from_millis(250);
 /// The extra delay before retrying an `overloaded` error when the retry budget is empty. Failing the request
@@ -83,11 +83,11 @@ enum AttemptResult {
 
 impl AttemptResult {
     /// True if a feed or long poll should switch to another node.
-    fn needs_failover(&self) -> bool {
+    fn long_poll_needs_failover(&self) -> bool {
         match self {
             Self::Response(Response::Feed(page)) => page.stalled,
             Self::Response(Response::Error(error)) => {
-                RetryPolicy::for_error_code(error.code) != RetryPolicy::Never
+                RetryDecision::for_error_code(error.code) != RetryDecision::Never
             }
             Self::Response(_) | Self::InvalidRequest(_) => false,
             Self::NotSent(_)
@@ -127,7 +127,7 @@ struct RetryState<'a> {
     /// True if an earlier attempt may have been applied.
     maybe_applied: bool,
     attempts: u32,
-    /// The number of errors so far that allow only a few retries on other nodes ([`RetryPolicy::FewNodes`]).
+    /// The number of errors so far that allow only a few retries on other nodes ([`RetryDecision::FewNodes`]).
     node_errors: u32,
     /// The last error that a node returned.
     last_node_error: Option<ErrorBody>,
@@ -182,7 +182,7 @@ impl RetryState<'_> {
                     self.slow_attempt = slow;
                     self.tried.push(link.clone());
                     let outcome = self.send_attempt(&link).await;
-                    if is_long_poll(self.request) && outcome.needs_failover() {
+                    if is_long_poll(self.request) && outcome.long_poll_needs_failover() {
                         self.pool.failover.avoid_node(&link);
                     }
                     outcome
@@ -211,7 +211,7 @@ impl RetryState<'_> {
                     self.last_node_error = Some(body);
                 }
                 AttemptResult::Response(Response::Error(body)) => {
-                    let Some(delay) = self.on_rejection(body) else {
+                    let Some(delay) = self.retry_delay_after_rejection(body) else {
                         return Err(self.final_error());
                     };
                     if !self.back_off(delay).await {
@@ -219,7 +219,7 @@ impl RetryState<'_> {
                     }
                 }
                 AttemptResult::Response(response) => {
-                    self.queue.record_progress();
+                    self.queue.record_operation_served();
                     return Ok(response);
                 }
                 AttemptResult::NotSent(reason) => {
@@ -257,7 +257,9 @@ impl RetryState<'_> {
 
     fn choose_next_node(&self) -> Option<Arc<NodeLink>> {
         let preference = match self.idempotency {
-            Idempotency::Read if is_latency_sample(self.request) => SelectionPolicy::Batched,
+            Idempotency::Read if counts_toward_node_latency(self.request) => {
+                SelectionPolicy::Batched
+            }
             Idempotency::Read => SelectionPolicy::LowestDelay,
             Idempotency::Idempotent | Idempotency::AtMostOnce => SelectionPolicy::First,
         };
@@ -266,7 +268,9 @@ impl RetryState<'_> {
                 .choose_node(route_for_request(self.request), preference, tried)
         };
         if is_long_poll(self.request) {
-            self.pool.failover.choose_node(&self.tried, choose)
+            self.pool
+                .failover
+                .choose_node_avoiding_failed(&self.tried, choose)
         } else {
             choose(&self.tried)
         }
@@ -283,10 +287,10 @@ impl RetryState<'_> {
     }
 
     /// Handles an error response. Returns the minimum delay before a retry, or `None` if the error is final.
-    fn on_rejection(&mut self, body: ErrorBody) -> Option<Duration> {
-        let policy = RetryPolicy::for_error_code(body.code);
-        if policy == RetryPolicy::Never {
-            self.queue.record_progress();
+    fn retry_delay_after_rejection(&mut self, body: ErrorBody) -> Option<Duration> {
+        let policy = RetryDecision::for_error_code(body.code);
+        if policy == RetryDecision::Never {
+            self.queue.record_operation_served();
         }
         let is_overloaded = body.code == ErrorCode::Overloaded;
         let is_unknown = body.code == ErrorCode::UnknownOutcome;
@@ -294,9 +298,9 @@ impl RetryState<'_> {
         // remembers this operation id. No retry can learn the outcome.
         let is_forgotten = is_unknown && body.limit.is_some();
         self.maybe_applied = is_unknown || self.maybe_applied && !body.definite;
-        self.node_errors += u32::from(policy == RetryPolicy::FewNodes);
+        self.node_errors += u32::from(policy == RetryDecision::FewNodes);
         self.last_node_error = Some(body);
-        let is_final = policy == RetryPolicy::Never
+        let is_final = policy == RetryDecision::Never
             || is_forgotten
             || self.node_errors >= NODE_SPECIFIC_ERRORS_MAX
             || (self.idempotency == Idempotency::AtMostOnce && self.maybe_applied);
@@ -315,7 +319,7 @@ impl RetryState<'_> {
 
     /// Waits for `delay` and the backoff; returns false if no time is left.
     async fn back_off(&mut self, delay: Duration) -> bool {
-        let seed = self.pool.rng_seed();
+        let seed = self.pool.next_rng_seed();
         let pause = self
             .backoff
             .get_or_insert_with(|| Backoff::new(seed))
@@ -383,9 +387,12 @@ impl RetryState<'_> {
             },
         };
         if is_long_poll(self.request)
-            && Box::pin(timeout_at(self.deadline, connection.admit_long_poll()))
-                .await
-                .is_err()
+            && Box::pin(timeout_at(
+                self.deadline,
+                connection.wait_to_send_long_poll(),
+            ))
+            .await
+            .is_err()
         {
             return AttemptResult::NotSent(format!(
                 "{} is not reading requests",
@@ -400,8 +407,8 @@ impl RetryState<'_> {
             return AttemptResult::NotSent("timed out before the request was sent".to_owned());
         }
         // Give the node a shorter timeout, so that its error arrives before the client times out.
-        let budget = left.saturating_sub((left / 20).min(TIMEOUT_MARGIN_MAX));
-        set_timeout_and_retry(self.request, budget, self.maybe_applied);
+        let budget = left.saturating_sub((left / 20).min(NODE_TIMEOUT_REDUCTION_MAX));
+        set_timeout_and_retry_flags(self.request, budget, self.maybe_applied);
         let pending = match connection.send(self.request) {
             Ok(pending) => pending,
             Err(SendError::Closed) => {
@@ -424,7 +431,8 @@ impl RetryState<'_> {
             pending,
             link: link.clone(),
             started,
-            in_flight: is_latency_sample(self.request).then(|| link.begin_request(started)),
+            in_flight: counts_toward_node_latency(self.request)
+                .then(|| link.track_in_flight_request(started)),
         };
         self.wait_or_hedge(attempt).await
     }
@@ -432,7 +440,10 @@ impl RetryState<'_> {
     /// Connects to a node. If an earlier, slow attempt of this read completes meanwhile, stops connecting and
     /// returns that attempt's response as `Err`.
     async fn dial(&mut self, link: &Arc<NodeLink>) -> Result<Arc<NodeConnection>, AttemptResult> {
-        let dialling = timeout_at(self.deadline, self.pool.connection_to(link.clone()));
+        let dialling = timeout_at(
+            self.deadline,
+            self.pool.get_or_dial_connection(link.clone()),
+        );
         tokio::pin!(dialling);
         let mut slow = self.slow_attempt.take();
         let dialled = match &mut slow {
@@ -499,7 +510,7 @@ impl RetryState<'_> {
         until: Instant,
     ) -> AttemptResult {
         let slow = self.slow_attempt.take();
-        let (frame, attempt) = match first_response(&mut attempt, slow, until).await {
+        let (frame, attempt) = match race_hedged_attempts(&mut attempt, slow, until).await {
             HedgeOutcome::Current(frame) => (frame, attempt),
             HedgeOutcome::Earlier(frame, slow) => (frame, slow),
             HedgeOutcome::TimedOut if self.deadline <= until => {
@@ -525,7 +536,7 @@ impl RetryState<'_> {
         let now = Instant::now();
         if attempt.in_flight.is_some() {
             let took = now - attempt.started;
-            attempt.link.record_response(took, now);
+            attempt.link.record_response_latency(took, now);
         }
         match Response::decode(frame.kind, &frame.body) {
             Ok(response) => {
@@ -540,7 +551,7 @@ impl RetryState<'_> {
                     && let Some(count) = got.replicas
                     && let Request::Get(get) = &*self.request
                 {
-                    self.pool.record_replica_count(&get.bucket, count);
+                    self.pool.cache_bucket_replica_count(&get.bucket, count);
                 }
                 AttemptResult::Response(response)
             }
@@ -559,7 +570,7 @@ enum HedgeOutcome {
 }
 
 /// Waits for the first response to attempt `current` or to the earlier attempt `slow`, at most until `until`.
-async fn first_response(
+async fn race_hedged_attempts(
     current: &mut PendingAttempt,
     slow: Option<PendingAttempt>,
     until: Instant,
@@ -583,7 +594,7 @@ async fn first_response(
 
 /// True for requests whose latency reflects the speed of the node that was asked. Requests that
 /// involve all nodes do not: they wait for the slowest node.
-const fn is_latency_sample(request: &Request) -> bool {
+const fn counts_toward_node_latency(request: &Request) -> bool {
     matches!(
         request,
         Request::Get(_) | Request::Put(_) | Request::Delete(_)
@@ -606,21 +617,20 @@ fn extra_hedge_delay(request: &Request) -> Duration {
     }
 }
 
-fn route_for_request(request: &Request) -> Route<'_> {
+fn route_for_request(request: &Request) -> RoutingTarget<'_> {
     match request {
-        Request::Get(get) => Route::Key(&get.bucket, &get.key),
+        Request::Get(get) => RoutingTarget::Key(&get.bucket, &get.key),
         Request::Put(write) | Request::Delete(write) | Request::Restore(write) => {
-            Route::Key(&write.bucket, &write.key)
+            RoutingTarget::Key(&write.bucket, &write.key)
         }
-        Request::WriteBatch(batch) => batch
-            .writes
-            .first()
-            .map_or(Route::Any, |write| Route::Key(&batch.bucket, &write.key)),
-        Request::Explain(explain) => Route::Key(&explain.bucket, &explain.key),
-        Request::Query(query) => query_route(query),
+        Request::WriteBatch(batch) => batch.writes.first().map_or(RoutingTarget::Any, |write| {
+            RoutingTarget::Key(&batch.bucket, &write.key)
+        }),
+        Request::Explain(explain) => RoutingTarget::Key(&explain.bucket, &explain.key),
+        Request::Query(query) => route_for_query(query),
         Request::Wait(wait) => match &wait.watched {
-            WatchedRead::Key { get, .. } => Route::Key(&get.bucket, &get.key),
-            WatchedRead::Items { query, .. } => query_route(query),
+            WatchedRead::Key { get, .. } => RoutingTarget::Key(&get.bucket, &get.key),
+            WatchedRead::Items { query, .. } => route_for_query(query),
         },
         Request::Keys(_)
         | Request::Feed(_)
@@ -629,14 +639,14 @@ fn route_for_request(request: &Request) -> Route<'_> {
         | Request::Status
         | Request::Maintenance(_)
         | Request::Access(_)
-        | Request::RingChange(_) => Route::Any,
+        | Request::RingChange(_) => RoutingTarget::Any,
     }
 }
 
-fn query_route(query: &QueryRequest) -> Route<'_> {
+fn route_for_query(query: &QueryRequest) -> RoutingTarget<'_> {
     match &query.source {
-        QuerySource::Items(key) => Route::Key(&query.bucket, key),
-        QuerySource::Index(_) => Route::Any,
+        QuerySource::Items(key) => RoutingTarget::Key(&query.bucket, key),
+        QuerySource::Index(_) => RoutingTarget::Any,
     }
 }
 
@@ -650,7 +660,7 @@ pub(crate) fn admission_queue_for<'a>(pool: &'a Pool, request: &Request) -> &'a 
 }
 
 /// Sets the request's timeout to `left`. In a write, also sets the retry flags.
-fn set_timeout_and_retry(request: &mut Request, left: Duration, is_retry: bool) {
+fn set_timeout_and_retry_flags(request: &mut Request, left: Duration, is_retry: bool) {
     let left = u32::try_from(left.as_millis()).unwrap_or(u32::MAX).max(1);
     match request {
         Request::Get(get) => get.timeout_ms = left,

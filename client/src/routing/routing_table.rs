@@ -19,7 +19,7 @@ const DEFAULT_REPLICA_COUNT: usize = GetReply::DEFAULT_REPLICAS as usize;
 
 /// The nodes that can serve a request.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Route<'a> {
+pub(crate) enum RoutingTarget<'a> {
     /// The replicas of a key.
     Key(&'a str, &'a [u8]),
     /// Any node.
@@ -69,7 +69,7 @@ impl RoutingTable {
     }
 
     /// Records how many replicas a bucket has in this site.
-    pub(crate) fn record_replica_count(&self, bucket: &str, count: u8) {
+    pub(crate) fn cache_bucket_replica_count(&self, bucket: &str, count: u8) {
         if self.replica_count(bucket) != count {
             // If a concurrent call overwrites this entry, the next read restores it.
             let mut all = BTreeMap::clone(&self.replica_counts.load());
@@ -84,7 +84,7 @@ impl RoutingTable {
     }
 
     /// True if `ring` is newer, or has the same epoch but other addresses.
-    pub(crate) fn is_outdated_by(&self, ring: &Ring) -> bool {
+    pub(crate) fn is_outdated_by_ring(&self, ring: &Ring) -> bool {
         let addresses_differ = || {
             let id_and_address = |member: &Member| (member.id, member.address.clone());
             !ring.members().iter().map(id_and_address).eq(self
@@ -115,15 +115,15 @@ impl RoutingTable {
     pub(crate) fn choose_node<'a>(
         &'a self,
         seeds: &'a [Arc<NodeLink>],
-        route: Route<'_>,
+        route: RoutingTarget<'_>,
         preference: SelectionPolicy,
         tried: &[Arc<NodeLink>],
         inputs: TimeAndRandomness,
     ) -> Option<&'a Arc<NodeLink>> {
-        let mut eligible = Candidates::default();
+        let mut eligible = CandidateNodes::default();
         let untried = |link: &&Arc<NodeLink>| !tried.iter().any(|tried| Arc::ptr_eq(tried, link));
         match route {
-            Route::Key(bucket, key) => {
+            RoutingTarget::Key(bucket, key) => {
                 let token = Token::for_key(self.ring.seed(), bucket, key);
                 let partition = self.ring.partitions().partition_of_token(token);
                 let owners =
@@ -131,7 +131,7 @@ impl RoutingTable {
                         .preference_list(&self.site, partition, self.replica_count(bucket));
                 let replicas = owners.iter().filter_map(|id| self.links.get(id));
                 eligible.add_candidates(replicas.filter(untried), true, inputs.now);
-                if let Some(good) = eligible.healthy_replica(preference, inputs.random) {
+                if let Some(good) = eligible.best_if_healthy_replica(preference, inputs.random) {
                     return Some(good);
                 }
                 let others = self.links.iter().filter(|(id, _)| !owners.contains(id));
@@ -141,7 +141,7 @@ impl RoutingTable {
                     inputs.now,
                 );
             }
-            Route::Any => {
+            RoutingTarget::Any => {
                 eligible.add_candidates(self.member_node_links().filter(untried), true, inputs.now);
             }
         }
@@ -173,12 +173,12 @@ pub(crate) struct TimeAndRandomness {
 
 /// The nodes collected so far as candidates for a request, each with its connection state.
 #[derive(Default)]
-struct Candidates<'a> {
+struct CandidateNodes<'a> {
     links: SmallVec<[&'a Arc<NodeLink>; DEFAULT_REPLICA_COUNT]>,
     candidates: SmallVec<[Candidate; DEFAULT_REPLICA_COUNT]>,
 }
 
-impl<'a> Candidates<'a> {
+impl<'a> CandidateNodes<'a> {
     fn add_candidates(
         &mut self,
         links: impl Iterator<Item = &'a Arc<NodeLink>>,
@@ -193,7 +193,7 @@ impl<'a> Candidates<'a> {
     }
 
     /// Returns the best candidate so far if it is a healthy replica, since no other node can rank higher.
-    fn healthy_replica(
+    fn best_if_healthy_replica(
         &self,
         preference: SelectionPolicy,
         random: u64,
@@ -229,7 +229,7 @@ mod tests {
     fn failover_order(
         table: &RoutingTable,
         seeds: &[Arc<NodeLink>],
-        route: Route<'_>,
+        route: RoutingTarget<'_>,
     ) -> Vec<String> {
         let mut tried: Vec<Arc<NodeLink>> = Vec::new();
         let first = SelectionPolicy::First;
@@ -243,7 +243,7 @@ mod tests {
     fn failover_tries_replicas_then_other_members_then_seeds() {
         let table = RoutingTable::new(ring(5), MAIN_SITE, None);
         let seeds = [Arc::new(NodeLink::new(None, "seed:1".to_owned()))];
-        let order = failover_order(&table, &seeds, Route::Key("b", b"k"));
+        let order = failover_order(&table, &seeds, RoutingTarget::Key("b", b"k"));
         let token = Token::for_key(7, "b", b"k");
         let owners = table.ring.owners(token, Placement::new(3)).to_vec();
         for (label, id) in order.iter().zip(&owners) {
@@ -267,7 +267,7 @@ mod tests {
         let members = ring(6).members().iter().map(link_of).collect();
         let ring = Ring::initial(members, PartitionCount::new(64).unwrap(), 7, 3).unwrap();
         let table = RoutingTable::new(ring, "us", None);
-        for route in [Route::Key("b", b"k"), Route::Any] {
+        for route in [RoutingTarget::Key("b", b"k"), RoutingTarget::Any] {
             let mut contacted = failover_order(&table, &[], route);
             contacted.sort();
             assert_eq!(contacted, ["n5 (127.0.0.1:5)", "n6 (127.0.0.1:6)"]);
@@ -277,7 +277,7 @@ mod tests {
     #[test]
     fn reads_balance_in_flight_requests_across_replicas() {
         let table = RoutingTable::new(ring(3), MAIN_SITE, None);
-        let route = Route::Key("b", b"k");
+        let route = RoutingTarget::Key("b", b"k");
         let choose = |random| {
             let link = table.choose_node(
                 &[],
@@ -290,7 +290,7 @@ mod tests {
         };
         let now = Instant::now();
         let requests: Vec<_> = (0..300)
-            .map(|random| choose(random).begin_request(now))
+            .map(|random| choose(random).track_in_flight_request(now))
             .collect();
         let in_flight = |link: &Arc<NodeLink>| link.routing_candidate(true, now).in_flight;
         assert!(
@@ -305,10 +305,10 @@ mod tests {
     #[test]
     fn member_with_new_address_gets_new_connection() {
         let old = RoutingTable::new(ring(3), MAIN_SITE, None);
-        assert!(!old.is_outdated_by(&ring(3)));
+        assert!(!old.is_outdated_by_ring(&ring(3)));
         let n2 = NodeId::from_name("n2");
         let moved = ring(3).with_addresses(|node| (node == n2).then_some("127.0.0.1:99"));
-        assert!(old.is_outdated_by(&moved));
+        assert!(old.is_outdated_by_ring(&moved));
         let new = RoutingTable::new(moved, MAIN_SITE, Some(&old));
         let link = |table: &RoutingTable, name| table.node_link_by_name(name).unwrap().clone();
         assert!(Arc::ptr_eq(&link(&old, "n1"), &link(&new, "n1")));

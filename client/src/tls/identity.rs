@@ -12,7 +12,7 @@ use x509_parser::{
     prelude::{FromDer, X509Certificate},
 };
 
-const SCHEME: &str = "quorate://";
+const IDENTITY_URI_SCHEME: &str = "quorate://";
 
 /// What the owner of a certificate may do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -94,7 +94,7 @@ impl Identity {
                 let GeneralName::URI(uri) = name else {
                     return None;
                 };
-                uri.starts_with(SCHEME).then_some(*uri)
+                uri.starts_with(IDENTITY_URI_SCHEME).then_some(*uri)
             })
             .collect();
         match ours[..] {
@@ -121,7 +121,9 @@ impl Identity {
     /// Parses a URI of the form `quorate://<cluster id>/<role>/<name>`.
     pub fn from_uri(uri: &str) -> Result<Self, IdentityError> {
         let malformed = || IdentityError::Malformed(uri.chars().take(120).collect());
-        let rest = uri.strip_prefix(SCHEME).ok_or_else(malformed)?;
+        let rest = uri
+            .strip_prefix(IDENTITY_URI_SCHEME)
+            .ok_or_else(malformed)?;
         let mut parts = rest.splitn(4, '/');
         let (Some(cluster), Some(role), Some(name), scope @ (None | Some("scoped"))) =
             (parts.next(), parts.next(), parts.next(), parts.next())
@@ -146,7 +148,7 @@ impl Identity {
     pub fn to_uri(&self) -> String {
         let scope = if self.scoped { "/scoped" } else { "" };
         format!(
-            "{SCHEME}{:032x}/{}/{}{scope}",
+            "{IDENTITY_URI_SCHEME}{:032x}/{}/{}{scope}",
             self.cluster, self.role, self.name
         )
     }

@@ -107,14 +107,14 @@ pub(crate) fn is_tls_alert(code: TransportErrorCode) -> bool {
 }
 
 /// Whether the error is the TLS alert for a certificate outside its period of validity.
-pub(crate) fn is_expiry_alert(code: TransportErrorCode) -> bool {
+pub(crate) fn is_certificate_expired_alert(code: TransportErrorCode) -> bool {
     code == TransportErrorCode::crypto(AlertDescription::CertificateExpired.into())
 }
 
 /// Formats a connection error, with clearer messages for certificate problems.
 pub(crate) fn describe_connection_error(error: &ConnectionError) -> String {
     if let ConnectionError::TransportError(local) = error
-        && is_expiry_alert(local.code)
+        && is_certificate_expired_alert(local.code)
     {
         "the node's certificate has expired or is not yet valid: check the clocks, and renew it with \
          `quorate tls renew`"

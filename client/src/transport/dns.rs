@@ -54,12 +54,12 @@ pub(super) struct DnsCacheEntry {
 }
 
 impl DnsCacheEntry {
-    fn is_pending(&self) -> bool {
+    fn is_lookup_pending(&self) -> bool {
         self.failure == Some(DnsFailure::Slow)
     }
 
     /// Compares the addresses as sets, because name servers rotate their order.
-    fn differs_from(&self, addresses: &[SocketAddr]) -> bool {
+    fn addresses_differ_from(&self, addresses: &[SocketAddr]) -> bool {
         self.addresses.iter().collect::<BTreeSet<_>>() != addresses.iter().collect()
     }
 }
@@ -148,17 +148,18 @@ impl Resolver {
     /// Looks `name` up. Waits at most [`CACHE_FALLBACK_AFTER`] if an address is cached.
     pub(super) async fn resolve(&self, name: &str) -> DnsCacheEntry {
         if let Some(entry) = self.get_or_create_entry(name) {
-            self.refresh(name, &entry);
+            self.start_lookup_if_due(name, &entry);
             let mut updates = entry.subscribe();
             drop(
                 timeout(
                     CACHE_FALLBACK_AFTER,
-                    updates.wait_for(|cached| !cached.is_pending()),
+                    updates.wait_for(|cached| !cached.is_lookup_pending()),
                 )
                 .await,
             );
-            let is_usable =
-                |cached: &DnsCacheEntry| !cached.is_pending() || !cached.addresses.is_empty();
+            let is_usable = |cached: &DnsCacheEntry| {
+                !cached.is_lookup_pending() || !cached.addresses.is_empty()
+            };
             if let Ok(cached) = updates.wait_for(is_usable).await {
                 return cached.clone();
             }
@@ -184,14 +185,16 @@ impl Resolver {
         old: &[SocketAddr],
     ) -> Option<DnsCacheEntry> {
         let mut updates = self.get_or_create_entry(name)?.subscribe();
-        let moved = updates.wait_for(|cached| cached.differs_from(old)).await;
+        let moved = updates
+            .wait_for(|cached| cached.addresses_differ_from(old))
+            .await;
         moved.ok().as_deref().cloned()
     }
 
     /// Starts a lookup, unless one is running or has just ended.
-    fn refresh(&self, name: &str, entry: &watch::Sender<DnsCacheEntry>) {
+    fn start_lookup_if_due(&self, name: &str, entry: &watch::Sender<DnsCacheEntry>) {
         let is_due = entry.send_if_modified(|cached| {
-            if cached.is_pending()
+            if cached.is_lookup_pending()
                 || cached
                     .last_lookup_at
                     .is_some_and(|at| at.elapsed() < LOOKUP_TTL)
@@ -209,10 +212,10 @@ impl Resolver {
             let entry = entry.clone();
             let changes = self.changes.clone();
             let look_up = self.look_up;
-            move || record_lookup(look_up(&name), &entry, &changes)
+            move || cache_lookup_result(look_up(&name), &entry, &changes)
         };
         if let Err(error) = thread::Builder::new().name("dns".to_owned()).spawn(lookup) {
-            record_lookup(Err(error), entry, &self.changes);
+            cache_lookup_result(Err(error), entry, &self.changes);
         }
     }
 
@@ -232,7 +235,7 @@ impl Resolver {
     }
 }
 
-fn record_lookup(
+fn cache_lookup_result(
     result: io::Result<Vec<SocketAddr>>,
     entry: &watch::Sender<DnsCacheEntry>,
     changes: &watch::Sender<()>,
@@ -241,7 +244,7 @@ fn record_lookup(
         cached.last_lookup_at = Some(Instant::now());
         match result {
             Ok(addresses) => {
-                if cached.differs_from(&addresses) {
+                if cached.addresses_differ_from(&addresses) {
                     changes.send_replace(());
                 }
                 cached.addresses = addresses;

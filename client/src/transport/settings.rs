@@ -35,7 +35,7 @@ const DATAGRAM_BUFFER_BYTES: usize = 256 << 10;
 /// more, but quinn sends ten packets per system call, which Linux limits to 64 KiB.
 pub const PACKET_BYTES_MAX: u16 = 6_400;
 /// The first congestion window: ten of the largest packets.
-const INITIAL_WINDOW_BYTES: u64 = 10 * PACKET_BYTES_MAX as u64;
+const INITIAL_CONGESTION_WINDOW_BYTES: u64 = 10 * PACKET_BYTES_MAX as u64;
 /// How many packets a peer may receive before it must send an acknowledgement. This is fewer than fit
 /// into the initial congestion window.
 const PACKETS_BEFORE_ACK_MAX: u32 = 7;
@@ -49,7 +49,7 @@ fn base_config(idle: Duration) -> TransportConfig {
     let mut discovery = MtuDiscoveryConfig::default();
     discovery.upper_bound(PACKET_BYTES_MAX);
     let mut congestion = CubicConfig::default();
-    congestion.initial_window(INITIAL_WINDOW_BYTES);
+    congestion.initial_window(INITIAL_CONGESTION_WINDOW_BYTES);
     // An acknowledgement that cannot travel with data needs its own packet, and wakes a thread. So
     // ask the peer to acknowledge less often than every second packet.
     let mut acks = AckFrequencyConfig::default();

@@ -86,7 +86,7 @@ async fn routing_follows_ring_update_pushed_by_node() {
     let name = &ring.member(leaving).unwrap().name;
     let number = name[1..].parse::<usize>().unwrap() - 1;
     let rest = ring.members().iter().filter(|member| member.id != leaving);
-    let next = ring.next_ring(rest.cloned().collect()).unwrap();
+    let next = ring.next_ring_for_members(rest.cloned().collect()).unwrap();
     let mut in_a_row = 0;
     wait_until("20 puts in a row avoid the node", async || {
         // A client that has just connected may have missed the first announcement of the ring.

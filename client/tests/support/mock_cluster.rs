@@ -315,7 +315,7 @@ fn react(frame: &Frame, state: &ConnectionContext) -> Reaction {
     }
     if frame.kind == kind::HELLO {
         let hello: Hello = decode_body(&frame.body).unwrap();
-        hello.negotiate(CLUSTER_ID).unwrap();
+        hello.negotiate_protocol(CLUSTER_ID).unwrap();
         return Reaction::Ignore;
     }
     match Request::decode(frame.kind, &frame.body).unwrap() {

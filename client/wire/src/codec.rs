@@ -2,7 +2,7 @@
 //!
 //! Bodies are `MessagePack` maps with named fields, decoded by `rmp-serde`. A missing optional field gets its
 //! default. An unknown field is rejected in a request, and ignored in a response. Trailing bytes, unknown
-//! kinds, and nesting deeper than [`DEPTH_MAX`] are rejected. Declared lengths are validated before any
+//! kinds, and nesting deeper than [`NESTING_DEPTH_MAX`] are rejected. Declared lengths are validated before any
 //! memory is allocated.
 
 use bytes::BytesMut;
@@ -18,7 +18,7 @@ use super::{
 };
 
 /// The deepest nesting of arrays and maps in a body. The protocol's own messages need about six.
-pub const DEPTH_MAX: usize = 32;
+pub const NESTING_DEPTH_MAX: usize = 32;
 
 /// Why a frame's body cannot be decoded. Later frames of the same stream can still be read.
 #[derive(Debug, thiserror::Error)]
@@ -40,16 +40,16 @@ pub enum DecodeError {
 /// Decodes one body, from which `T` may borrow. Also used for messages between nodes.
 pub fn decode_body<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, DecodeError> {
     // Validate the structure first: serde would reserve memory for any array length that the body claims.
-    check_structure(body)?;
+    check_msgpack_structure(body)?;
     Ok(T::deserialize(&mut BodyReader::from_read_ref(body))?)
 }
 
 type BodyReader<'a> = rmp_serde::Deserializer<ReadRefReader<'a, [u8]>>;
 
 /// Checks, without allocating, that a body is exactly one complete item and not nested too deeply.
-fn check_structure(body: &[u8]) -> Result<(), DecodeError> {
+fn check_msgpack_structure(body: &[u8]) -> Result<(), DecodeError> {
     let mut reader = BodyReader::from_read_ref(body);
-    reader.set_max_depth(DEPTH_MAX);
+    reader.set_max_depth(NESTING_DEPTH_MAX);
     IgnoredAny::deserialize(&mut reader)?;
     // Detect trailing bytes by reading once more, since the reader does not expose its position. Only
     // at the end of the body is there no further `MessagePack` marker byte.

@@ -20,16 +20,16 @@ struct RepairRound {
 
 /// Tracks whether all writes acknowledged before the first repair report have reached all their replicas.
 #[derive(Debug, Default)]
-pub struct ConvergenceWait {
+pub struct ConvergenceTracker {
     round: Option<RepairRound>,
     needs_repair: bool,
     last_digest: u64,
 }
 
-impl ConvergenceWait {
+impl ConvergenceTracker {
     /// True if the next request should start a repair, to avoid waiting for periodic anti-entropy.
     #[must_use]
-    pub const fn needs_repair(&self) -> bool {
+    pub const fn should_start_repair(&self) -> bool {
         self.needs_repair
     }
 
@@ -80,7 +80,7 @@ mod tests {
     /// Returns the second at which convergence is detected, given one report per second. Unless `change`
     /// modifies it, each report has one replica pair that differs now but agreed 500 ms ago.
     fn converges_at(change: impl Fn(u64, &mut RepairReport)) -> Option<u64> {
-        let mut wait = ConvergenceWait::default();
+        let mut wait = ConvergenceTracker::default();
         (0..20).find(|second| {
             let pair = PairStatus {
                 agreed_ms_ago: Some(500),

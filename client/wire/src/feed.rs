@@ -8,7 +8,7 @@ use super::query::QueryItem;
 /// The longest wait of a feed request, and the interval at which long polls recheck replicas, in ms.
 pub const WAIT_MS_MAX: u32 = 5_000;
 /// The maximum length of [`FeedRequest::digests`].
-pub const DIGESTS_MAX: usize = 2_000;
+pub const DIGESTS_PER_REQUEST_MAX: usize = 2_000;
 
 /// One of several equal token ranges, which let consumers read a feed in parallel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -211,13 +211,13 @@ pub fn append<T: Serialize + ?Sized>(
     truncate_on_error(out, |out, start| {
         out.put_bytes(0, HEADER_BYTES);
         rmp_serde::encode::write_named(&mut BodyWriter(out), body)?;
-        put_header(out, start, kind, id)
+        fill_in_header(out, start, kind, id)
     })
 }
 
 /// Like [`append`], for a body that is a list. Items that satisfy `is_positional` are encoded without field
 /// names, which is faster.
-pub fn append_list<T: Serialize>(
+pub fn append_list_frame<T: Serialize>(
     out: &mut BytesMut,
     kind: u16,
     items: &[T],
@@ -236,7 +236,7 @@ pub fn append_list<T: Serialize>(
                 rmp_serde::encode::write_named(&mut BodyWriter(out), item)?;
             }
         }
-        put_header(out, start, kind, 0)
+        fill_in_header(out, start, kind, 0)
     })
 }
 
@@ -247,9 +247,9 @@ struct BodyWriter<'a>(&'a mut BytesMut);
 impl io::Write for BodyWriter<'_> {
     #[inline]
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        const SPARE_BYTES: usize = 4 << 10;
-        if bytes.len() > SPARE_BYTES {
-            self.0.reserve(bytes.len() + SPARE_BYTES);
+        const SPARE_BUFFER_CAPACITY_BYTES: usize = 4 << 10;
+        if bytes.len() > SPARE_BUFFER_CAPACITY_BYTES {
+            self.0.reserve(bytes.len() + SPARE_BUFFER_CAPACITY_BYTES);
         }
         self.0.extend_from_slice(bytes);
         Ok(bytes.len())
@@ -279,7 +279,7 @@ fn truncate_on_error(
 }
 
 /// Writes the header of the frame that begins at `start`, once its body is complete.
-fn put_header(out: &mut BytesMut, start: usize, kind: u16, id: u64) -> Result<(), EncodeError> {
+fn fill_in_header(out: &mut BytesMut, start: usize, kind: u16, id: u64) -> Result<(), EncodeError> {
     let length = out.len() - start - HEADER_BYTES;
     let body_max = if kind < kind::GET_REPLY && kind != kind::RESTORE {
         BODY_BYTES_MAX
@@ -388,7 +388,7 @@ impl FrameReader {
 
     /// True if no frame is incomplete, so that the stream may end here.
     #[must_use]
-    pub fn is_at_boundary(&self) -> bool {
+    pub fn is_between_frames(&self) -> bool {
         self.input.is_empty() && self.header_filled == 0 && self.bytes_to_skip == 0
     }
 
@@ -399,7 +399,7 @@ impl FrameReader {
     }
 
     /// Discards the partially received frame, and returns its id. Its remaining bytes are not buffered.
-    pub fn skip_frame(&mut self) -> Option<u64> {
+    pub fn discard_partial_frame(&mut self) -> Option<u64> {
         let header = self.header.take()?;
         self.header_filled = 0;
         self.bytes_to_skip = header.length as usize - std::mem::take(&mut self.body).len();
@@ -507,11 +507,11 @@ mod tests {
         reader.push_bytes(out.split_to(HEADER_BYTES + 2).freeze());
         assert!(frames_of(&mut reader).is_empty());
         reader.push_bytes(out.split_to(2).freeze());
-        assert_eq!(reader.skip_frame(), Some(1));
-        assert!(!reader.is_at_boundary());
+        assert_eq!(reader.discard_partial_frame(), Some(1));
+        assert!(!reader.is_between_frames());
         reader.push_bytes(out.freeze());
         assert_eq!(frames_of(&mut reader)[0].id, 2);
-        assert!(reader.is_at_boundary());
+        assert!(reader.is_between_frames());
     }
 
     #[test]
@@ -583,7 +583,7 @@ mod tests {
         reader.push_bytes(chunk.clone());
         let frame = reader.next_frame().unwrap().unwrap();
         assert_eq!(frame.body.as_ptr(), chunk[HEADER_BYTES..].as_ptr());
-        assert!(reader.is_at_boundary());
+        assert!(reader.is_between_frames());
     }
 
     #[test]
@@ -634,7 +634,7 @@ mod tests {
                 reader.push_bytes(rest.split_to(cut));
                 got.append(&mut frames_of(&mut reader));
             }
-            prop_assert!(reader.is_at_boundary());
+            prop_assert!(reader.is_between_frames());
             prop_assert_eq!(got, expected);
         }
 

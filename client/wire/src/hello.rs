@@ -104,7 +104,7 @@ impl Hello {
     }
 
     /// Checks that the cluster id matches, and returns the newest protocol that both sides support.
-    pub fn negotiate(&self, cluster: u128) -> Result<u16, HelloError> {
+    pub fn negotiate_protocol(&self, cluster: u128) -> Result<u16, HelloError> {
         if self.cluster[..] != cluster.to_be_bytes() {
             return Err(HelloError::Cluster);
         }
@@ -134,7 +134,7 @@ impl HelloReply {
     }
 
     /// Checks that the reply comes from this cluster, and names a supported protocol version.
-    pub fn check(&self, cluster: u128) -> Result<(), HelloError> {
+    pub fn check_cluster_and_protocol(&self, cluster: u128) -> Result<(), HelloError> {
         if self.cluster[..] != cluster.to_be_bytes() {
             return Err(HelloError::Cluster);
         }
@@ -155,9 +155,9 @@ mod tests {
     #[test]
     fn handshake_picks_newest_common_protocol() {
         let mut hello = Hello::new(7, "n1", 3);
-        assert_eq!(hello.negotiate(7), Ok(PROTOCOL_MAX));
+        assert_eq!(hello.negotiate_protocol(7), Ok(PROTOCOL_MAX));
         hello.proto_max = u16::MAX;
-        assert_eq!(hello.negotiate(7), Ok(PROTOCOL_MAX));
+        assert_eq!(hello.negotiate_protocol(7), Ok(PROTOCOL_MAX));
     }
 
     #[test]
@@ -166,21 +166,27 @@ mod tests {
         hello.proto_min = PROTOCOL_MAX + 1;
         hello.proto_max = PROTOCOL_MAX + 2;
         assert!(matches!(
-            hello.negotiate(7),
+            hello.negotiate_protocol(7),
             Err(HelloError::Protocol { .. })
         ));
         let reply = HelloReply::new(PROTOCOL_MAX + 1, 7, "n2", 3);
-        assert!(matches!(reply.check(7), Err(HelloError::Protocol { .. })));
+        assert!(matches!(
+            reply.check_cluster_and_protocol(7),
+            Err(HelloError::Protocol { .. })
+        ));
     }
 
     #[test]
     fn handshake_rejects_other_cluster_on_both_sides() {
         assert_eq!(
-            Hello::new(7, "n1", 3).negotiate(8),
+            Hello::new(7, "n1", 3).negotiate_protocol(8),
             Err(HelloError::Cluster)
         );
         let reply = HelloReply::new(1, 7, "n2", 3);
-        assert_eq!(reply.check(8), Err(HelloError::Cluster));
-        assert_eq!(reply.check(7), Ok(()));
+        assert_eq!(
+            reply.check_cluster_and_protocol(8),
+            Err(HelloError::Cluster)
+        );
+        assert_eq!(reply.check_cluster_and_protocol(7), Ok(()));
     }
 }

@@ -71,7 +71,7 @@ pub use bucket::{
 };
 pub use codec::{DecodeError, decode_body};
 pub use content_type::{BadContentType, ContentType};
-pub use convergence::ConvergenceWait;
+pub use convergence::ConvergenceTracker;
 pub use error::{ErrorBody, ErrorCode};
 pub use error_cause::{Cause, ConnectCause};
 pub use feed::{FeedPart, FeedReply, FeedRequest};

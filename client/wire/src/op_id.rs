@@ -19,7 +19,7 @@ const UUID_VERSION_VARIANT_MASK: u128 = 0xf << 76 | 0b11 << 62;
 const UUID_VERSION_7: u128 = 7 << 76 | 0b10 << 62;
 const UUID_VERSION_8: u128 = 8 << 76 | 0b10 << 62;
 /// The bits that all ids of one writer share.
-const WRITER_MASK: u128 = (u64::MAX as u128) << 16;
+const WRITER_ID_MASK: u128 = (u64::MAX as u128) << 16;
 
 /// The decoded fields of an operation id. An id that is really a hash may match any variant by chance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -92,7 +92,7 @@ impl OpIdAllocator {
             }
             Ok(_) => false,
         };
-        let has_numbers_left = (id + 1) & WRITER_MASK == id & WRITER_MASK;
+        let has_numbers_left = (id + 1) & WRITER_ID_MASK == id & WRITER_ID_MASK;
         if is_definite && has_numbers_left {
             self.idle.push(id);
         }

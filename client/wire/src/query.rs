@@ -100,7 +100,7 @@ pub struct QueryItem {
 impl QueryItem {
     /// Estimates the item's size in a response, in bytes.
     #[must_use]
-    pub fn bytes(&self) -> usize {
+    pub fn estimated_size(&self) -> usize {
         let of = |version: &Version| 128 + version.value_bytes();
         let values: usize = self.siblings.iter().map(of).sum();
         self.key.len() + self.sort.len() + self.context.len() + values

@@ -5,7 +5,7 @@ use bytes::Bytes;
 /// Maximum length of a key in bytes.
 pub const KEY_BYTES_MAX: usize = 4_096;
 /// Maximum length of a sort key in bytes.
-pub const SORT_BYTES_MAX: usize = 1_024;
+pub const SORT_KEY_BYTES_MAX: usize = 1_024;
 
 /// A key, with the sort key of one of its items.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -37,7 +37,7 @@ impl Name {
 
     /// Returns the combined length of the key and the sort key in bytes.
     #[must_use]
-    pub const fn bytes(&self) -> usize {
+    pub const fn byte_len(&self) -> usize {
         self.key.len() + self.sort.len()
     }
 }
@@ -45,14 +45,14 @@ impl Name {
 /// Encodes an item's name for storage: the key's length (u16, big-endian), the key and the sort key. Within a
 /// token, nodes store and list items in this byte order, which keeps each collection contiguous.
 #[must_use]
-pub fn encode_item(key: &[u8], sort: &[u8]) -> Bytes {
+pub fn encode_key_and_sort(key: &[u8], sort: &[u8]) -> Bytes {
     let length = u16::try_from(key.len()).unwrap_or(u16::MAX);
     [&length.to_be_bytes(), key, sort].concat().into()
 }
 
-/// Reverses [`encode_item`]. Malformed input is returned whole as the key, with an empty sort key.
+/// Reverses [`encode_key_and_sort`]. Malformed input is returned whole as the key, with an empty sort key.
 #[must_use]
-pub fn split_item(name: &Bytes) -> (Bytes, Bytes) {
+pub fn split_key_and_sort(name: &Bytes) -> (Bytes, Bytes) {
     let parts = name
         .split_first_chunk()
         .and_then(|(length, rest)| rest.split_at_checked(u16::from_be_bytes(*length).into()));

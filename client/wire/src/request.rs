@@ -252,7 +252,7 @@ pub enum WriteGuard {
 impl Request {
     /// Returns the request without the fields that a node with this protocol version would reject.
     #[must_use]
-    pub fn for_protocol(&self, protocol: u16) -> Cow<'_, Self> {
+    pub fn downgrade_for_protocol(&self, protocol: u16) -> Cow<'_, Self> {
         if protocol >= 2 {
             return Cow::Borrowed(self);
         }

@@ -497,8 +497,8 @@ pub struct SiteLag {
 impl KeyItem {
     /// Estimates the item's size in a response, in bytes.
     #[must_use]
-    pub fn bytes(&self) -> usize {
-        self.key.len() + self.sort.len() + self.values.as_ref().map_or(0, QueryItem::bytes)
+    pub fn estimated_size(&self) -> usize {
+        self.key.len() + self.sort.len() + self.values.as_ref().map_or(0, QueryItem::estimated_size)
     }
 
     /// Returns the key with the sort key.

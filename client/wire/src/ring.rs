@@ -33,7 +33,7 @@ pub enum RingRequest {
 impl RingRequest {
     /// Returns true if the request changes nothing.
     #[must_use]
-    pub const fn is_query(&self) -> bool {
+    pub const fn is_read_only(&self) -> bool {
         matches!(self, Self::Plan | Self::Transfers)
     }
 }

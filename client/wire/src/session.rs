@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::codec::decode_body;
 
-const VERSION: u8 = 1;
+const TOKEN_FORMAT_VERSION: u8 = 1;
 
 /// The versions that a session has seen.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,7 +45,7 @@ impl SessionToken {
     ///
     /// Never: encoding into memory cannot fail.
     pub fn append_to(&self, out: &mut BytesMut) {
-        out.put_u8(VERSION);
+        out.put_u8(TOKEN_FORMAT_VERSION);
         let body = rmp_serde::to_vec_named(self).expect("encoding to memory cannot fail");
         out.extend_from_slice(&body);
     }
@@ -54,6 +54,6 @@ impl SessionToken {
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let (version, body) = bytes.split_first()?;
-        (*version == VERSION).then(|| decode_body(body).ok())?
+        (*version == TOKEN_FORMAT_VERSION).then(|| decode_body(body).ok())?
     }
 }

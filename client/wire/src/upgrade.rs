@@ -72,7 +72,9 @@ impl ClusterStatus {
 /// # Errors
 ///
 /// `conflict`, with the name and release of each such node.
-pub fn check_releases<'a>(nodes: impl Iterator<Item = &'a NodeStatus>) -> Result<(), ErrorBody> {
+pub fn check_no_older_release<'a>(
+    nodes: impl Iterator<Item = &'a NodeStatus>,
+) -> Result<(), ErrorBody> {
     let older = nodes.filter(|node| node.is_older_release());
     let describe =
         |node: &NodeStatus| Some(format!("{} runs {}", node.name, node.version.as_ref()?));

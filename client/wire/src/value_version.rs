@@ -11,7 +11,7 @@ pub type Conflicts = BTreeMap<String, Vec<Bytes>>;
 
 /// The maximum total length of the JSON pointers in the conflicts of one version. Each pointer repeats the
 /// names of all enclosing objects, so the pointers can be a thousand times larger than their document.
-pub const POINTER_BYTES_MAX: usize = 256 << 10;
+pub const CONFLICT_JSON_POINTER_BYTES_MAX: usize = 256 << 10;
 
 /// One live version of a key.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,7 +38,7 @@ pub struct Version {
     /// In document buckets: the field values that lost to concurrent writes, and are not in `value`.
     #[serde(default, skip_serializing_if = "Conflicts::is_empty")]
     pub conflicts: Conflicts,
-    /// The number of further fields with conflicts. They are not listed because of [`POINTER_BYTES_MAX`].
+    /// The number of further fields with conflicts. They are not listed because of [`CONFLICT_JSON_POINTER_BYTES_MAX`].
     #[serde(default, skip_serializing_if = "is_zero")]
     pub omitted_conflicts: u32,
 }

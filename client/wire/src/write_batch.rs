@@ -35,7 +35,7 @@ impl WriteBatchRequest {
 
     /// Returns the total size of the keys and values in bytes, excluding restored siblings.
     #[must_use]
-    pub fn bytes(&self) -> usize {
+    pub fn payload_size(&self) -> usize {
         let bytes = |write: &WriteRequest| {
             write.key.len() + write.sort.len() + write.value.as_deref().map_or(0, <[u8]>::len)
         };

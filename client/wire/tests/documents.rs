@@ -39,8 +39,11 @@ fn write_guard_field_is_last_and_omitted_in_protocol_1() {
     let bytes = rmp_serde::to_vec_named(&write).unwrap();
     assert!(bytes.ends_with(b"\xa5guard\x81\xabload_ticket\x07"));
     let put = Request::Put(write);
-    assert_eq!(*put.for_protocol(2), put);
-    assert_eq!(*put.for_protocol(1), Request::Put(WriteRequest::default()));
+    assert_eq!(*put.downgrade_for_protocol(2), put);
+    assert_eq!(
+        *put.downgrade_for_protocol(1),
+        Request::Put(WriteRequest::default())
+    );
 }
 
 #[test]
@@ -52,5 +55,8 @@ fn write_basis_field_is_omitted_in_protocol_1() {
     let bytes = rmp_serde::to_vec_named(&write).unwrap();
     assert!(bytes.ends_with(b"\xa5basis\xabmissing_key"));
     let put = Request::Put(write);
-    assert_eq!(*put.for_protocol(1), Request::Put(WriteRequest::default()));
+    assert_eq!(
+        *put.downgrade_for_protocol(1),
+        Request::Put(WriteRequest::default())
+    );
 }

@@ -6,12 +6,12 @@ use quorate_ring::NodeId;
 
 /// The members whose updates are still being gossiped. At startup that is every member, so avoid scans.
 #[derive(Debug, Default)]
-pub(super) struct Broadcasts {
+pub(super) struct BroadcastQueue {
     send_counts: BTreeMap<NodeId, u32>,
     by_send_count: BTreeSet<(u32, NodeId)>,
 }
 
-impl Broadcasts {
+impl BroadcastQueue {
     /// Sets how many times a member's update has been sent. Pass zero to start gossiping a new update.
     pub(super) fn insert(&mut self, node: NodeId, sent: u32) {
         self.remove(node);
@@ -26,7 +26,7 @@ impl Broadcasts {
     }
 
     /// Returns (send count, member) for the `count` updates that have been sent least often.
-    pub(super) fn least_sent(&self, count: usize) -> Vec<(u32, NodeId)> {
+    pub(super) fn least_sent_updates(&self, count: usize) -> Vec<(u32, NodeId)> {
         self.by_send_count.iter().take(count).copied().collect()
     }
 }

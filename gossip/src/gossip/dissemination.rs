@@ -45,7 +45,7 @@ impl Gossip {
     /// Applies a membership update if it supersedes the stored one, and queues it for gossip.
     pub(super) fn apply_update(&mut self, now: Instant, update: MemberUpdate) {
         if update.node == self.me.node {
-            return self.refute(update);
+            return self.refute_suspicion_of_self(update);
         }
         let suspicion = self.suspicion_timeout();
         let Some(row) = self.members.get_mut(&update.node) else {
@@ -81,7 +81,7 @@ impl Gossip {
 
     /// Raises this node's incarnation number, to refute an update that suspects this process or
     /// describes an earlier process of this node.
-    fn refute(&mut self, update: MemberUpdate) {
+    fn refute_suspicion_of_self(&mut self, update: MemberUpdate) {
         let other = (update.uuid, update.boot) != (self.me.uuid, self.me.boot);
         let above = self.me.incarnation < update.incarnation;
         if update.state == MemberState::Up && !above && (!other || update.incarnation == 0) {
@@ -90,7 +90,7 @@ impl Gossip {
         if !other && self.me.incarnation <= update.incarnation {
             // A peer suspected this live process, so the process must have responded too slowly. Degrade the
             // local health score, which lengthens the timeouts.
-            self.health.degrade(1);
+            self.health.worsen_score(1);
         }
         self.me.incarnation = self
             .me
@@ -112,7 +112,7 @@ impl Gossip {
         }
         let transmit_limit = 3 * (usize::BITS - self.members.len().leading_zeros()) + 3;
         // Fetch two extra updates, because the loop skips those about this node and the receiver.
-        for (sent, node) in self.broadcasts.least_sent(UPDATES_MAX + 2) {
+        for (sent, node) in self.broadcasts.least_sent_updates(UPDATES_MAX + 2) {
             if updates.len() >= UPDATES_MAX {
                 break;
             }
@@ -170,7 +170,7 @@ impl Gossip {
     }
 
     /// Responds to a range of a peer's membership table with the local rows that are newer.
-    pub(super) fn on_sync_push(
+    pub(super) fn on_membership_sync_push(
         &mut self,
         from: NodeId,
         first: NodeId,
@@ -191,7 +191,7 @@ impl Gossip {
     }
 
     /// Records that a peer has responded to the last membership table sync.
-    pub(super) fn on_sync_reply(&mut self, now: Instant) {
+    pub(super) fn on_membership_sync_reply(&mut self, now: Instant) {
         if !self.is_sync_acked {
             self.is_sync_acked = true;
             self.next_sync = now + self.health.scale_timeout(self.config.sync_interval);

@@ -65,7 +65,7 @@ impl Gossip {
                 .then_some(self.rotating_neighbour),
         );
         if neighbours.is_disjoint(&self.remote_site_members) {
-            neighbours.extend(self.remote_member_to_measure(&live));
+            neighbours.extend(self.cross_site_rtt_probe_target(&live));
         }
         self.neighbours = neighbours;
         self.are_neighbours_stale = false;
@@ -73,12 +73,12 @@ impl Gossip {
 
     /// Returns a live member of another site to ping, unless a cross-site round-trip time is already known.
     /// Until one is measured, timeouts and backoffs assume the latency of a single site.
-    fn remote_member_to_measure(&self, live: &[NodeId]) -> Option<NodeId> {
+    fn cross_site_rtt_probe_target(&self, live: &[NodeId]) -> Option<NodeId> {
         let remote = || {
             live.iter()
                 .filter(|node| self.remote_site_members.contains(node))
         };
-        let is_unknown = remote().all(|node| self.members[node].rtt.round_trip().is_zero());
+        let is_unknown = remote().all(|node| self.members[node].rtt.min_recent_rtt().is_zero());
         // Choose relative to the rotating neighbour, so that an unreachable member is not chosen forever.
         let next =
             remote().min_by_key(|node| node.get().wrapping_sub(self.rotating_neighbour.get()));

@@ -8,7 +8,7 @@ use std::time::Duration;
 use quorate_ring::NodeId;
 use rand::{RngExt as _, seq::SliceRandom as _};
 
-use super::{Gossip, Probe, RelayedPing};
+use super::{Gossip, PendingProbe, RelayedPing};
 use crate::{
     member::{MemberState, MemberUpdate},
     message::MessageKind,
@@ -25,7 +25,7 @@ impl Gossip {
         if let Some(row) = self.members.get_mut(&target) {
             row.rtt.on_ping_sent(now, sequence);
         }
-        self.probe = Some(Probe {
+        self.probe = Some(PendingProbe {
             target,
             sequence,
             sent_at: now,
@@ -54,7 +54,7 @@ impl Gossip {
             && let Some(row) = self.members.get_mut(&probe.target)
         {
             row.missed_last_probe = false;
-            self.health.improve();
+            self.health.improve_score();
         }
     }
 
@@ -68,7 +68,7 @@ impl Gossip {
         }
     }
 
-    pub(super) fn on_ping_request(
+    pub(super) fn on_indirect_ping_request(
         &mut self,
         now: Instant,
         from: NodeId,
@@ -107,12 +107,14 @@ impl Gossip {
         }
     }
 
-    pub(super) fn indirect_probe_at(&self, probe: &Probe) -> Instant {
+    pub(super) fn indirect_probe_start_time(&self, probe: &PendingProbe) -> Instant {
         probe.sent_at + self.health.scale_timeout(self.config.probe_timeout)
     }
 
     pub(super) fn probe_indirectly(&mut self, now: Instant) {
-        let due = |probe: &&Probe| !probe.is_indirect && self.indirect_probe_at(probe) <= now;
+        let due = |probe: &&PendingProbe| {
+            !probe.is_indirect && self.indirect_probe_start_time(probe) <= now
+        };
         let Some(probe) = self.probe.as_ref().filter(due) else {
             return;
         };
@@ -142,7 +144,11 @@ impl Gossip {
 
     /// Handles a probe that got no ack. After the first miss, returns the member so that it is probed again.
     /// After the second miss, marks the member as suspect.
-    pub(super) fn on_probe_timeout(&mut self, now: Instant, probe: &Probe) -> Option<NodeId> {
+    pub(super) fn on_probe_timeout(
+        &mut self,
+        now: Instant,
+        probe: &PendingProbe,
+    ) -> Option<NodeId> {
         let target = probe.target;
         // If no other member was asked to ping the target, the fault may be ours. Count that as one
         // sign that this process is unhealthy.
@@ -153,7 +159,8 @@ impl Gossip {
             row.missed_last_probe = false;
             return None;
         }
-        self.health.degrade(probe.missing_nacks.max(no_helpers));
+        self.health
+            .worsen_score(probe.missing_nacks.max(no_helpers));
         if row.update.state != MemberState::Up {
             return None;
         }
@@ -199,7 +206,7 @@ impl Gossip {
         if self.config.health_score_max == 0 || late < self.config.probe_timeout {
             return;
         }
-        self.health.degrade(1);
+        self.health.worsen_score(1);
         self.next_probe = self.next_probe + late;
         self.next_sync = self.next_sync + late;
         if let Some(probe) = &mut self.probe {

@@ -135,7 +135,7 @@ impl Cluster {
         // Until a bucket is changed, the default bucket's settings come from the cluster's initial
         // ring. They must not change with the number of members.
         let config = options.stored_ring.current_config(&initial_ring);
-        let catalogue = Catalogue::from_config(&config, initial_ring.replicas_limit())?;
+        let catalogue = Catalogue::from_config(&config, initial_ring.configured_replicas_max())?;
         let (ring, other) = read_and_extra_write_rings(&config);
         let process_id = (options.identity.uuid, options.identity.boot_count);
         let gossip = options.gossip.clone();
@@ -179,7 +179,7 @@ impl Cluster {
     }
 
     /// Returns the cluster version, which determines the formats allowed by [`crate::model::format_gate`].
-    pub(crate) fn version(&self) -> ClusterVersion {
+    pub(crate) fn cluster_format_version(&self) -> ClusterVersion {
         self.config.version
     }
 
@@ -201,25 +201,26 @@ impl Cluster {
             .or_else(pending)
             .or_else(|| self.config.member(node))
             .or_else(|| self.addresses.own_member());
-        member.map_or_else(|| self.ring.home_site(), |member| &member.site)
+        member.map_or_else(|| self.ring.default_bucket_site(), |member| &member.site)
     }
 
     /// Returns the site of this node.
-    pub(crate) fn site(&self) -> &str {
+    pub(crate) fn own_site(&self) -> &str {
         self.site_of(self.me)
     }
 
     /// True if the old or the new ring has more than one site, or their sites differ.
     pub(crate) fn has_several_sites(&self) -> bool {
         let differs = |other: &Arc<Ring>| {
-            other.has_several_sites() || other.home_site() != self.ring.home_site()
+            other.has_several_sites()
+                || other.default_bucket_site() != self.ring.default_bucket_site()
         };
         self.ring.has_several_sites() || self.second_ring.as_ref().is_some_and(differs)
     }
 
     /// True if `node` is in another site than this node.
     pub(crate) fn is_in_remote_site(&self, node: NodeId) -> bool {
-        self.has_several_sites() && self.site_of(node) != self.site()
+        self.has_several_sites() && self.site_of(node) != self.own_site()
     }
 
     /// Returns the longest round-trip time to any of `nodes` in a remote site; zero if all are local.
@@ -234,7 +235,7 @@ impl Cluster {
     pub(crate) fn is_majority_of_site(&self, counts: impl Fn(NodeId) -> bool) -> bool {
         let members = self
             .ring
-            .members_in_site(self.site())
+            .members_in_site(self.own_site())
             .map(|member| member.id);
         self.ring.has_several_sites() && {
             let all = members.clone().count();
@@ -249,7 +250,7 @@ impl Cluster {
         config: &ClusterConfig,
     ) -> Result<(), CatalogueDecodeError> {
         if config.buckets != self.config.buckets {
-            Catalogue::from_config(config, self.initial_ring.replicas_limit())?;
+            Catalogue::from_config(config, self.initial_ring.configured_replicas_max())?;
         }
         AccessTable::from_config(config).map(drop)
     }
@@ -265,7 +266,8 @@ impl Cluster {
         let checked = "only a readable configuration is stored";
         if config.buckets != self.config.buckets || !self.ring.placement_rules().is_empty() {
             let agreed =
-                Catalogue::from_config(config, self.initial_ring.replicas_limit()).expect(checked);
+                Catalogue::from_config(config, self.initial_ring.configured_replicas_max())
+                    .expect(checked);
             self.catalogue = agreed;
         }
         if config.access != self.config.access {
@@ -293,7 +295,7 @@ impl Cluster {
     /// Records the host status that the server has observed, such as free disk space.
     pub(crate) fn set_host_status(&mut self, out: &mut Outbox, host_status: HostStatus) {
         if host_status.disk_low && !self.host_status.disk_low {
-            out.event(Event::Rejected {
+            out.emit_event(Event::Rejected {
                 limit: Limit::DiskFull,
             });
         }
@@ -308,7 +310,7 @@ impl Cluster {
     }
 
     /// Begins or ends draining. False if nothing changes.
-    pub(crate) fn set_drained(&mut self, on: bool) -> bool {
+    pub(crate) fn set_operator_drain(&mut self, on: bool) -> bool {
         let changes = self.drained_since.is_some() != on;
         if changes {
             self.drained_since = on.then_some(self.now.mono);
@@ -338,7 +340,7 @@ impl Cluster {
     }
 
     /// True if this node's data directory may lack records that the node has acknowledged.
-    pub(crate) fn must_rebuild(&self, identity: &Identity) -> bool {
+    pub(crate) fn must_rebuild_local_data(&self, identity: &Identity) -> bool {
         match self.config.member_data_dir_id(self.me) {
             // A node that is joining the ring fetches all its records anyway, so earlier losses do
             // not matter.
@@ -353,7 +355,7 @@ impl Cluster {
     }
 
     /// Records whether another node is draining.
-    pub(crate) fn set_draining(&mut self, node: NodeId, draining: bool) {
+    pub(crate) fn set_peer_draining(&mut self, node: NodeId, draining: bool) {
         if draining {
             self.draining.insert(node);
         } else {
@@ -374,7 +376,7 @@ impl Cluster {
 
     /// True unless `node` has stopped responding to this node's heartbeats. Requests are routed to reachable
     /// nodes.
-    pub(crate) fn reaches(&self, node: NodeId) -> bool {
+    pub(crate) fn can_reach(&self, node: NodeId) -> bool {
         self.heartbeats.reaches(node)
     }
 
@@ -393,7 +395,7 @@ impl Cluster {
     pub(crate) fn unreachable_members(&self) -> impl Iterator<Item = NodeId> + '_ {
         let members = self.ring.members().iter().map(|member| member.id);
         let is_alone = self.heartbeats.is_isolated();
-        members.filter(move |node| !self.reaches(*node) || (is_alone && *node != self.me))
+        members.filter(move |node| !self.can_reach(*node) || (is_alone && *node != self.me))
     }
 
     /// True if this node reaches a majority of the ring, or of its own site if that can operate alone. The
@@ -405,9 +407,9 @@ impl Cluster {
     }
 
     /// Returns the advice for the user that is appended to an error message about unreachable nodes.
-    pub(crate) fn unreachable_advice(&self) -> &'static str {
+    pub(crate) fn advice_for_unreachable_nodes(&self) -> &'static str {
         let mut others = self.ring.members().iter().filter(|m| m.id != self.me);
-        if others.any(|member| self.reaches(member.id)) {
+        if others.any(|member| self.can_reach(member.id)) {
             "Those nodes are down or behind a network partition: start them, or try another node"
         } else {
             "This node is isolated by a network partition, or all other nodes are down. Try \
@@ -450,7 +452,7 @@ impl Cluster {
     /// Returns a member of the ring with its current address.
     pub(crate) fn with_current_address(&self, member: &Member) -> Member {
         let mut member = member.clone();
-        if let Some(address) = self.addresses.address(member.id) {
+        if let Some(address) = self.addresses.announced_address(member.id) {
             address.clone_into(&mut member.address);
         }
         member
@@ -463,7 +465,7 @@ impl Cluster {
             if self.is_unadmitted(node) {
                 return Some(NO_ADDRESS);
             }
-            self.addresses.address(node)
+            self.addresses.announced_address(node)
         })
     }
 
@@ -479,7 +481,7 @@ impl Cluster {
         let item = bucket
             .info
             .sorted
-            .then(|| record_name::encode_item(key, sort));
+            .then(|| record_name::encode_key_and_sort(key, sort));
         RecordKey::new(token.get(), bucket.id, item.unwrap_or_else(|| key.clone()))
     }
 
@@ -509,7 +511,7 @@ impl Cluster {
         remote.map(|node| self.site_of(*node)).find(|site| {
             replicas
                 .iter()
-                .all(|node| self.site_of(*node) != *site || !self.reaches(*node))
+                .all(|node| self.site_of(*node) != *site || !self.can_reach(*node))
         })
     }
 
@@ -522,14 +524,14 @@ impl Cluster {
         needed: usize,
         replicas: &[NodeId],
     ) -> ErrorBody {
-        let down = self.node_names(replicas.iter().copied().filter(|n| !self.reaches(*n)));
+        let down = self.node_names(replicas.iter().copied().filter(|n| !self.can_reach(*n)));
         let up = replicas.len() - down.len();
         let is_read = option == "r";
         let all = replicas.len();
         let (cause, advice) = if !self.has_replicas_in_this_site(bucket) && up == 0 && all > 0 {
             (
                 None,
-                format!("; the bucket has no replicas in site {}", self.site()),
+                format!("; the bucket has no replicas in site {}", self.own_site()),
             )
         } else if let Some(site) = self.unreachable_site(replicas) {
             (
@@ -567,7 +569,7 @@ impl Cluster {
             ..ErrorBody::new(ErrorCode::Unavailable, message)
         };
         let error = if is_read { error } else { error.not_applied() };
-        error.with_advice(&format!("{}{advice}", self.unreachable_advice()))
+        error.with_advice(&format!("{}{advice}", self.advice_for_unreachable_nodes()))
     }
 }
 

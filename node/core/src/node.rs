@@ -34,7 +34,7 @@ use quorate_wire::{ErrorBody, ErrorCode, NodeCondition, Request, Response};
 use crate::{
     cluster::{buckets::CatalogueDecodeError, pending_members::JoinResponse},
     effect::{
-        node_io::{ClockReading, HostStatus, KnownMembers, Output, RequestId},
+        node_io::{ClockReading, HostStatus, MembersKnownAtStartup, NodeOutput, RequestId},
         observability_event::Event,
         request_tracking::timeline::Timeline,
     },
@@ -74,7 +74,7 @@ impl Node {
     pub fn new(options: Options, now: ClockReading) -> Result<Self, CatalogueDecodeError> {
         let mut shared = SharedState::new(&options, now)?;
         for state in &options.stored_ring.unreadable {
-            shared.out.event(Event::UnreadableMetadata(state));
+            shared.out.emit_event(Event::UnreadableMetadata(state));
         }
         let unfinished = options.stored_ring.quarantine_reason();
         let mut components = Components::new(options, &shared.cluster);
@@ -91,13 +91,15 @@ impl Node {
             .cluster
             .record_staged_joins(&mut shared.out, components.staging.staged());
         shared.cluster.connect_to_members(&mut shared.out);
-        components.directory.update_acceptance(&mut shared.cx());
+        components
+            .directory
+            .accept_if_enough_confirmations(&mut shared.cx());
         shared.cx().renew_timestamp_lease();
         components.drain_queues(&mut shared);
         Ok(Self { shared, components })
     }
 
-    /// Handles a client's request. Exactly one [`Output::Reply`] follows.
+    /// Handles a client's request. Exactly one [`NodeOutput::Reply`] follows.
     pub fn handle_request(
         &mut self,
         now: ClockReading,
@@ -125,7 +127,7 @@ impl Node {
     }
 
     /// Records, for `top` and `slow`, a request that the server itself has rejected. Produces no output.
-    pub fn record_rejection(
+    pub fn record_rejected_request(
         &mut self,
         now: ClockReading,
         id: RequestId,
@@ -143,7 +145,7 @@ impl Node {
     pub fn handle_cancel(&mut self, now: ClockReading, ids: &BTreeSet<RequestId>) {
         self.shared.cluster.now = now;
         for id in ids {
-            self.shared.out.activity.on_cancel(*id);
+            self.shared.out.activity.mark_cancelled_by_client(*id);
         }
         self.components
             .operations
@@ -172,7 +174,7 @@ impl Node {
     }
 
     /// Handles the completion of a store command.
-    pub fn handle_completion(&mut self, now: ClockReading, completion: Completion) {
+    pub fn handle_store_completion(&mut self, now: ClockReading, completion: Completion) {
         self.shared.cluster.now = now;
         if self.components.store_failed {
             return;
@@ -199,11 +201,11 @@ impl Node {
     }
 
     /// Removes and returns the oldest queued output.
-    pub fn poll_output(&mut self) -> Option<Output> {
+    pub fn poll_output(&mut self) -> Option<NodeOutput> {
         loop {
             let output = self.shared.out.poll_output()?;
             // After a failure of the store, only events leave the node.
-            let is_muted = self.components.store_failed && !matches!(output, Output::Event(_));
+            let is_muted = self.components.store_failed && !matches!(output, NodeOutput::Event(_));
             if !is_muted && !self.shared.cluster.targets_unadmitted_node(&output) {
                 return Some(output);
             }
@@ -231,7 +233,7 @@ impl Node {
     /// Reports the store's gaps: token ranges in which corrupt blocks were dropped. Call it before
     /// the completion of any scan that may have met a new gap. The node refills the gaps from other
     /// replicas, and then deletes their markers.
-    pub fn handle_lost_ranges(&mut self, gaps: Vec<Gap>) {
+    pub fn handle_lost_token_ranges(&mut self, gaps: Vec<Gap>) {
         self.components.record_lost_ranges(&mut self.shared, gaps);
     }
 
@@ -244,16 +246,18 @@ impl Node {
             .components
             .anti_entropy
             .is_requested_scrub_done(requested)
-            && !self.components.expiry.is_expiring())
+            && !self.components.expiry.is_expiry_pass_running())
         .then_some(requested)
     }
 
     /// Sets this node's own address and the known nodes outside the ring. Call it at startup.
-    pub fn handle_known_members(&mut self, known: &KnownMembers) {
+    pub fn handle_known_members(&mut self, known: &MembersKnownAtStartup) {
         let SharedState { cluster, out, .. } = &mut self.shared;
         cluster.add_known_members(out, known);
         if let Some(incarnations) = &known.incarnations {
-            self.components.directory.restore_incarnations(incarnations);
+            self.components
+                .directory
+                .decode_peer_incarnations(incarnations);
         }
         self.components.drain_queues(&mut self.shared);
         let SharedState { cluster, out, .. } = &mut self.shared;
@@ -289,7 +293,7 @@ impl Node {
     pub fn handle_new_peer_process(&mut self, now: ClockReading, peer: NodeId, address: &str) {
         let SharedState { cluster, out, .. } = &mut self.shared;
         cluster.now = now;
-        cluster.override_clone_address(out, peer, address);
+        cluster.override_cloned_node_address(out, peer, address);
         self.components.drain_queues(&mut self.shared);
     }
 
@@ -334,7 +338,7 @@ impl Node {
             .cluster
             .record_unopenable_store(member.id, message);
         Ok(JoinResponse {
-            report: Some(self.view().replica_report()),
+            report: Some(self.view().rebuild_source_report()),
             ..response?
         })
     }
@@ -355,14 +359,14 @@ impl Node {
     }
 
     /// Advertises this node's `HOST:PORT` for a client protocol to its peers. `None` withdraws the address.
-    pub fn advertise_address(
+    pub fn advertise_client_address(
         &mut self,
         now: ClockReading,
         protocol: ClientProtocol,
         address: Option<String>,
     ) {
         let heartbeats = &mut self.shared.cluster.heartbeats;
-        heartbeats.advertise_address(now.mono, protocol, address);
+        heartbeats.advertise_client_address(now.mono, protocol, address);
     }
 
     /// Returns the progress of this node's scrub. `begin` first requests a new pass over all

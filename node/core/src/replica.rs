@@ -60,13 +60,13 @@ use self::{
     expiry::expire,
     hint_index::HintIndex,
     io_batch_state::{BatchedRead, JobGroupIo},
-    key_job::{ActiveKey, AwaitedStoreWrite, CoalescedWrite, WritePurpose},
+    key_job::{ActiveKey, AwaitedStoreWrite, CoalescedWriteNeeds, StoreWritePurpose},
     local_record::encode_record,
 };
 use crate::{
     model::{gc_epoch::GcEpoch, limits::Limits, versions::DotAllocator},
     storage::{
-        Command, IoId, RecordKey, Unreadable,
+        Command, IoId, RecordKey, UnreadableError,
         data_dir_identity::{Identity, process_state::Lifecycle},
         format::Record,
         gc_epochs::{GcEpochs, slot_of_token},
@@ -78,10 +78,10 @@ use crate::{
 
 pub(crate) use self::{
     corruption::{Corruption, CorruptionId},
-    hint_index::HintSummary,
+    hint_index::OwnerHintTotals,
     key_job::{
-        Caller, CounterCompactionVote, FetchOptions, GcRequest, Job, JobResult, Merge, OpHandle,
-        RecordChange, RecordWrite, Rejection, WriteIntent,
+        ClientWriteJob, CompactionVoteRequest, CompletedRecordWrite, GcRequest, IncomingMerge, Job,
+        JobRequester, JobResult, OpHandle, PendingRecordWrite, ReadReplyOptions, Rejection,
     },
     local_record::{LocalRecord, StoredRecord},
     paxos_jobs::{AcceptorVote, PaxosResult, Proposal},
@@ -119,7 +119,7 @@ pub(crate) struct Replica {
     /// For each Merkle leaf, how many writes of its records are in progress.
     writes_per_leaf: BTreeMap<u32, usize>,
     /// The store's writes in progress.
-    pending_writes: ByIoId<WritePurpose>,
+    pending_writes: ByIoId<StoreWritePurpose>,
     /// The store's reads in progress.
     pending_reads: ByIoId<BatchedRead>,
     slice: JobGroupIo,
@@ -133,13 +133,13 @@ pub(crate) struct Replica {
     /// Without a limit, a slow disk would fill the memory.
     queued_bytes: usize,
     commands: VecDeque<Command>,
-    job_results: VecDeque<(Caller, Location, JobResult)>,
+    job_results: VecDeque<(JobRequester, Location, JobResult)>,
     corruption_reports: VecDeque<Corruption>,
     corruptions: CorruptionTracker,
     /// The token ranges lost to corruption whose recovery is unconfirmed. A strong key's record there may be
     /// an outdated copy from a transfer, so this node must not vote on it.
     pub(crate) non_voting_gaps: Vec<Gap>,
-    changes: VecDeque<RecordChange>,
+    changes: VecDeque<CompletedRecordWrite>,
 }
 
 impl Replica {
@@ -216,12 +216,12 @@ impl Replica {
         self.counts_for_reads
     }
 
-    pub(crate) fn poll_job_result(&mut self) -> Option<(Caller, Location, JobResult)> {
+    pub(crate) fn poll_job_result(&mut self) -> Option<(JobRequester, Location, JobResult)> {
         self.job_results.pop_front()
     }
 
     /// Takes the next corrupt record that has to be recovered from the other replicas.
-    pub(crate) fn poll_corruption(&mut self) -> Option<Corruption> {
+    pub(crate) fn poll_record_to_recover(&mut self) -> Option<Corruption> {
         self.corruption_reports.pop_front()
     }
 
@@ -241,7 +241,7 @@ impl Replica {
     }
 
     /// True if the key is unreadable or suspect, and no other replica can restore it.
-    pub(crate) fn is_unrecoverable(&self, key: &RecordKey) -> bool {
+    pub(crate) fn is_key_unrecoverable(&self, key: &RecordKey) -> bool {
         self.corruptions.is_unrecoverable(key) && self.corruption_id(key).is_some()
     }
 
@@ -257,11 +257,11 @@ impl Replica {
 
     /// Returns a number that changes whenever this node finds a corrupt record.
     pub(crate) const fn last_corruption_id(&self) -> CorruptionId {
-        self.corruptions.last_id()
+        self.corruptions.newest_corruption_id()
     }
 
     /// Takes the next notification that the store has completed a write of a record.
-    pub(crate) fn poll_record_change(&mut self) -> Option<RecordChange> {
+    pub(crate) fn poll_record_change(&mut self) -> Option<CompletedRecordWrite> {
         self.changes.pop_front()
     }
 
@@ -295,7 +295,7 @@ impl Replica {
     }
 
     /// Caches a key's absence, just proved by a range tracker, so that its next write needs no read.
-    pub(crate) fn cache_absence(&mut self, key: &RecordKey) {
+    pub(crate) fn cache_key_as_absent(&mut self, key: &RecordKey) {
         self.cache.insert_absence(&key.into());
     }
 
@@ -310,7 +310,7 @@ impl Replica {
         if self.depth != depth {
             let mut writing = BTreeMap::new();
             for token in self.tokens_being_written() {
-                *writing.entry(depth.leaf_of(token)).or_default() += 1;
+                *writing.entry(depth.leaf_of_token(token)).or_default() += 1;
             }
             self.writes_per_leaf = writing;
             self.depth = depth;
@@ -343,7 +343,7 @@ impl Replica {
     }
 
     /// Returns the number of keys with work in progress, and the bytes of uncompleted store writes.
-    pub(crate) fn active_keys_and_bytes(&self) -> (usize, usize) {
+    pub(crate) fn active_key_count_and_bytes(&self) -> (usize, usize) {
         (self.active_keys.len(), self.pending_write_bytes)
     }
 
@@ -353,13 +353,13 @@ impl Replica {
         limits: &Limits,
         io_ids: &mut u64,
         location: Location,
-        caller: Caller,
+        caller: JobRequester,
         job: Job,
     ) {
         self.quarantined_count += u64::from(matches!(job, Job::Quarantine(..)));
         let writes = !matches!(job, Job::Read | Job::ReadDurable | Job::ReadLatest);
         if writes && self.pending_write_bytes >= limits.store_bytes_max {
-            return self.reject_at_limit(caller, location, Limit::StoreQueueBytes);
+            return self.reject_job_over_limit(caller, location, Limit::StoreQueueBytes);
         }
         if let Some(entry) = self.active_keys.remove(&location) {
             return self.submit_to_busy_key(limits, io_ids, location, entry, caller, job);
@@ -387,7 +387,7 @@ impl Replica {
                     .push_back((caller, location, JobResult::Read(record_state)));
             }
             _ if self.active_keys.len() >= limits.replica_keys_max => {
-                self.reject_at_limit(caller, location, Limit::ReplicaKeys);
+                self.reject_job_over_limit(caller, location, Limit::ReplicaKeys);
             }
             Some(record_state) => self.run_jobs(
                 io_ids,
@@ -407,20 +407,25 @@ impl Replica {
             None => {
                 let mut entry = Box::new(ActiveKey::awaiting_store_read());
                 if let Some(limit) = self.exceeded_queue_limit(limits, &entry, &job) {
-                    return self.reject_at_limit(caller, location, limit);
+                    return self.reject_job_over_limit(caller, location, limit);
                 }
-                self.read_key(io_ids, location.clone(), caller.is_background(&job));
+                self.queue_store_read(io_ids, location.clone(), caller.is_background(&job));
                 self.enqueue(&mut entry, caller, job);
                 self.active_keys.insert(location, entry);
             }
         }
     }
 
-    pub(crate) fn reject_at_limit(&mut self, caller: Caller, location: Location, limit: Limit) {
+    pub(crate) fn reject_job_over_limit(
+        &mut self,
+        caller: JobRequester,
+        location: Location,
+        limit: Limit,
+    ) {
         self.reject_job(caller, location, Rejection::Limit(limit));
     }
 
-    pub(crate) fn reject_job(&mut self, caller: Caller, location: Location, why: Rejection) {
+    pub(crate) fn reject_job(&mut self, caller: JobRequester, location: Location, why: Rejection) {
         self.job_results
             .push_back((caller, location, JobResult::Rejected(why)));
     }
@@ -449,11 +454,11 @@ impl Replica {
     }
 
     /// Runs the jobs that have waited for the store to read their key.
-    fn on_key_read(
+    fn on_key_read_from_store(
         &mut self,
         io_ids: &mut u64,
         location: Location,
-        value: Result<Option<Bytes>, Unreadable>,
+        value: Result<Option<Bytes>, UnreadableError>,
     ) {
         let mut record_state = match &value {
             Ok(None) => LocalRecord::Absent,
@@ -462,7 +467,7 @@ impl Replica {
         };
         if matches!(record_state, LocalRecord::Absent) {
             // An earlier read may have reported the key as corrupt because it lay in a since-closed gap.
-            self.corruptions.on_recovered(&location);
+            self.corruptions.on_record_repaired(&location);
         }
         if location.is_hint() && matches!(record_state, LocalRecord::Unreadable) {
             // An unreadable hint holds nothing to recover, and nobody reads the key's state from a
@@ -541,25 +546,25 @@ impl Replica {
         io_ids: &mut u64,
         location: Location,
         mut entry: Box<ActiveKey>,
-        mut new: Option<(Caller, Job)>,
+        mut new: Option<(JobRequester, Job)>,
     ) {
         self.queued_bytes -= std::mem::take(&mut entry.queued_bytes);
         let mut callers = SmallVec::new();
-        let mut next = CoalescedWrite::default();
+        let mut next = CoalescedWriteNeeds::default();
         while let Some((caller, job)) = entry.queue.pop_front().or_else(|| new.take()) {
             entry.skips_cache |= matches!(
                 caller,
-                Caller::BulkItem(..) | Caller::Expiry(_) | Caller::AntiEntropy(_)
+                JobRequester::BulkItem(..) | JobRequester::Expiry(_) | JobRequester::AntiEntropy(_)
             );
             if location.is_hint()
                 && let Some(limit) = self.hints.exceeded_limit(&job)
             {
-                self.reject_at_limit(caller, location.clone(), limit);
+                self.reject_job_over_limit(caller, location.clone(), limit);
                 continue;
             }
             // A cached state does not prove that the record is still on disk. Read it again first.
-            if !next.changed && entry.must_reread(&job) {
-                self.read_key(io_ids, location.clone(), caller.is_background(&job));
+            if !next.changed && entry.must_reread_from_disk(&job) {
+                self.queue_store_read(io_ids, location.clone(), caller.is_background(&job));
                 entry.queued_bytes = job.peer_value_bytes();
                 self.queued_bytes += entry.queued_bytes;
                 entry.queue.push_front(caller.op_handle(), (caller, job));
@@ -597,7 +602,7 @@ impl Replica {
             if stored.record.suspect {
                 self.corruptions.on_incomplete_overwrite(&location);
             } else {
-                self.corruptions.on_recovered(&location);
+                self.corruptions.on_record_repaired(&location);
             }
             // A Paxos vote is always synced: losing it could undo what a majority has agreed on.
             let sync = next.must_sync || !self.durable_writes && stored.record.vote.is_some();
@@ -619,9 +624,9 @@ impl Replica {
         io_ids: &mut u64,
         entry: &mut ActiveKey,
         location: &Location,
-        caller: Caller,
+        caller: JobRequester,
         job: Job,
-        next: &mut CoalescedWrite,
+        next: &mut CoalescedWriteNeeds,
     ) -> AwaitedStoreWrite {
         let is_idle = !next.changed && entry.writes.is_empty();
         match job {
@@ -648,12 +653,12 @@ impl Replica {
             Job::MergeSynced(merge) => {
                 let waits = self.apply_merge(entry, location, caller, merge);
                 let present = entry.latest.version_set().is_some();
-                self.require_fsync(waits, present, &mut next.must_sync)
+                self.make_merge_await_fsync(waits, present, &mut next.must_sync)
             }
-            Job::Coordinate(intent) => self.coordinate(entry, location, caller, *intent),
+            Job::Coordinate(intent) => self.run_client_write_job(entry, location, caller, *intent),
             Job::Expire { before_ms } => expire(entry, location, before_ms),
             Job::DeleteIfUnchanged(record, _) => {
-                self.drop_record(io_ids, entry, location, caller, &record);
+                self.drop_record_if_unchanged(io_ids, entry, location, caller, &record);
                 AwaitedStoreWrite::No
             }
             Job::Quarantine(record, now_ms) => {
@@ -662,7 +667,7 @@ impl Replica {
             }
             Job::Remove => {
                 if !next.changed {
-                    self.remove(io_ids, entry, location);
+                    self.delete_unconditionally(io_ids, entry, location);
                 }
                 AwaitedStoreWrite::ForPendingWrites
             }
@@ -679,7 +684,7 @@ impl Replica {
                     waits @ (AwaitedStoreWrite::ForNextWrite
                     | AwaitedStoreWrite::ForPendingWrites
                     | AwaitedStoreWrite::ForVote(..)) => {
-                        self.require_fsync(waits, true, &mut next.must_sync)
+                        self.make_merge_await_fsync(waits, true, &mut next.must_sync)
                     }
                 }
             }
@@ -728,7 +733,9 @@ impl Replica {
                     encode_record(&location.key, stored.record.version_set.clone(), false);
                 return AwaitedStoreWrite::ForNextWrite;
             }
-            LocalRecord::Unreadable if deletes_unreadable => self.remove(io_ids, entry, location),
+            LocalRecord::Unreadable if deletes_unreadable => {
+                self.delete_unconditionally(io_ids, entry, location)
+            }
             LocalRecord::Present(_) | LocalRecord::Unreadable | LocalRecord::Absent => {}
         }
         AwaitedStoreWrite::ForPendingWrites
@@ -739,8 +746,8 @@ impl Replica {
         &mut self,
         entry: &mut ActiveKey,
         location: &Location,
-        caller: Caller,
-        mut merge: Merge,
+        caller: JobRequester,
+        mut merge: IncomingMerge,
     ) -> AwaitedStoreWrite {
         let local = entry.latest.version_set();
         if !merge.incoming.fill_delta_from_local(&merge.base, local) {
@@ -752,7 +759,7 @@ impl Replica {
         {
             return self.store_repair_copy(entry, location, merge);
         }
-        let received = match self.merge_received(location, local, merge.incoming) {
+        let received = match self.merge_received_state(location, local, merge.incoming) {
             Ok(received) => received,
             Err(error) => {
                 self.reject_job(caller, location.clone(), error.into());

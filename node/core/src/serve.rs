@@ -24,7 +24,8 @@ use std::fmt::Write as _;
 use bytes::Bytes;
 pub use quorate_wire::record_name::KEY_BYTES_MAX;
 use quorate_wire::{
-    QuarantineRow, Version, frame::RESPONSE_BYTES_MAX, value_version::POINTER_BYTES_MAX,
+    QuarantineRow, Version, frame::RESPONSE_BYTES_MAX,
+    value_version::CONFLICT_JSON_POINTER_BYTES_MAX,
 };
 
 use crate::model::versions::{Dot, Sibling, VersionSet};
@@ -41,14 +42,14 @@ pub(crate) fn to_version_with_conflicts(
 ) -> Version {
     let mut version = to_client_version(dot, sibling, with_value);
     if version.value.is_some() {
-        add_document_conflicts(state, &mut version, POINTER_BYTES_MAX);
+        add_document_conflicts(state, &mut version, CONFLICT_JSON_POINTER_BYTES_MAX);
     }
     version
 }
 
 /// Fills in the versions of a record for `salvage`, as they are at the Unix time `now_ms`.
 pub fn fill_salvage_versions(row: &mut QuarantineRow, state: &VersionSet, now_ms: u64) {
-    for (dot, sibling) in state.visible_at(now_ms).siblings() {
+    for (dot, sibling) in state.state_visible_at(now_ms).siblings() {
         // An expired value does not count as live.
         let live = sibling.expires_at_ms.is_none_or(|at| now_ms < at);
         let ttl = sibling.expires_at_ms.map(|at| at.saturating_sub(now_ms));

@@ -25,9 +25,9 @@ pub(crate) mod transfer_checkpoint;
 pub use crate::model::key::{BucketId, RecordKey};
 pub use command::{
     Command, Completion, DATA_LOSS_MARKER_KEY, IoId, KEY_BYTES_MAX, MERKLE_VALID_MARKER_KEY, Table,
-    Unreadable, Write,
+    UnreadableError, Write,
 };
 pub use scan::ScanBounds;
 
 /// The result of a scan.
-pub(crate) type ScanResult<'a> = &'a Result<Vec<(Bytes, Bytes)>, Unreadable>;
+pub(crate) type ScanResult<'a> = &'a Result<Vec<(Bytes, Bytes)>, UnreadableError>;

@@ -17,15 +17,16 @@ mod table;
 pub use self::{
     blocking_pop::BlockingPop,
     handler_kinds::{
-        ArgSplit, Handler, ItemCommand, KeyspaceCommand, RangeCommand, ScriptSource, ServerCommand,
-        SortedBucketSupport, SubscriptionChange, SubscriptionKind,
+        ArgumentGrouping, CommandHandler, KeyspaceCommand, ScriptSource, ServerCommand,
+        SortedBucketItemCommand, SortedBucketRangeCommand, SortedBucketSupport, SubscriptionChange,
+        SubscriptionKind,
     },
     key_command::KeyCommand,
     multi_key_replies::{ReplyCombiner, SetOperation, combine_replies},
-    spec::{AccessScope, CommandSpec, Flag, KeyPositions},
+    spec::{CommandFlag, CommandSpec, KeyPositions, PermissionScope},
     table::{COMMANDS, DEL, SMEMBERS, TYPE, lookup, lookup_and_check_arity},
 };
 pub(crate) use self::{
-    key_command::{CausalPut, KeyEffect},
-    spec::CostModel,
+    key_command::{CausalPut, EffectOnValue},
+    spec::CpuCostModel,
 };

@@ -7,15 +7,15 @@
 use bytes::Bytes;
 use quorate_wire::{
     Mode, Name,
-    record_name::{KEY_BYTES_MAX, SORT_BYTES_MAX},
+    record_name::{KEY_BYTES_MAX, SORT_KEY_BYTES_MAX},
 };
 
 use crate::{
     command::{
-        ArgSplit, CommandSpec, Flag, Handler, ItemCommand, KeyCommand, KeyEffect, ReplyCombiner,
-        SortedBucketSupport,
+        ArgumentGrouping, CommandFlag, CommandHandler, CommandSpec, EffectOnValue, KeyCommand,
+        ReplyCombiner, SortedBucketItemCommand, SortedBucketSupport,
     },
-    commands::{Args, CmdResult, CommandFn, Env, keys, strings},
+    commands::{Args, CmdResult, CommandEnv, CommandFn, keys, strings},
     document_as_hash,
     resp::Reply,
     value::{KeyState, Value},
@@ -36,7 +36,7 @@ pub struct BucketKind {
 }
 
 /// The per-record steps of a command. They are generated lazily, because there may be a million.
-pub type Steps<'a> = Box<dyn ExactSizeIterator<Item = (Name, KeyCommand)> + Send + 'a>;
+pub type PerRecordSteps<'a> = Box<dyn ExactSizeIterator<Item = (Name, KeyCommand)> + Send + 'a>;
 
 /// How a command is executed in a particular bucket.
 #[expect(
@@ -45,7 +45,7 @@ pub type Steps<'a> = Box<dyn ExactSizeIterator<Item = (Name, KeyCommand)> + Send
 )]
 pub enum CommandPlan<'a> {
     /// Independent steps, and how to combine their replies. `None` if there is always exactly one step.
-    Steps(Steps<'a>, Option<ReplyCombiner>),
+    Steps(PerRecordSteps<'a>, Option<ReplyCombiner>),
     /// The server executes the command with range queries over the collection.
     RangeQueries,
 }
@@ -85,12 +85,12 @@ impl BucketKind {
     ///
     /// If the bucket does not support the command, or a key or member is too long. All arguments are
     /// validated before any step runs, so nothing has been applied.
-    pub fn plan<'a>(
+    pub fn plan_command<'a>(
         self,
         command: &'a CommandSpec,
         argv: &'a [Bytes],
     ) -> Result<CommandPlan<'a>, Reply> {
-        let Handler::Key(apply, split) = command.handler else {
+        let CommandHandler::Key(apply, split) = command.handler else {
             return Err(Reply::error(
                 "this command does not operate on a single key",
             ));
@@ -100,10 +100,10 @@ impl BucketKind {
             .clone()
             .try_for_each(|part| check_key_length(&part[0]))?;
         if self.mode == Mode::Counter {
-            if command.may_write() && !command.has_flag(Flag::Counter) {
+            if command.may_write() && !command.has_flag(CommandFlag::Counter) {
                 return Err(counter_bucket_error(command.name));
             }
-            if command.has_flag(Flag::Hash) && !self.is_sorted {
+            if command.has_flag(CommandFlag::Hash) && !self.is_sorted {
                 return Err(Reply::error(
                     "a hash of counters needs a bucket that is also sorted",
                 ));
@@ -111,13 +111,13 @@ impl BucketKind {
         }
         let is_document = self.mode == Mode::Document;
         if is_document && let Some(first) = parts.clone().next() {
-            document_as_hash::check_supported(
+            document_as_hash::check_command_supported(
                 command.name,
                 &command.partial_key_command(apply, first[1..].to_vec()),
             )?;
         }
         // A document is a single record even in a sorted bucket, so its hash commands are not split.
-        if self.is_sorted && !(is_document && command.has_flag(Flag::Hash)) {
+        if self.is_sorted && !(is_document && command.has_flag(CommandFlag::Hash)) {
             match command.sorted_support {
                 SortedBucketSupport::Unsupported => return Err(sorted_bucket_error(command.name)),
                 SortedBucketSupport::Range(_) => return Ok(CommandPlan::RangeQueries),
@@ -138,14 +138,16 @@ impl BucketKind {
     fn plan_fields_or_members<'a>(
         self,
         command: &'a CommandSpec,
-        item: ItemCommand,
-        split: ArgSplit,
+        item: SortedBucketItemCommand,
+        split: ArgumentGrouping,
         argv: &'a [Bytes],
     ) -> Result<CommandPlan<'a>, Reply> {
         let name = command.name;
         let is_read_modify_write = matches!(
             item,
-            ItemCommand::IncrBy | ItemCommand::IncrByFloat | ItemCommand::SetNx
+            SortedBucketItemCommand::IncrBy
+                | SortedBucketItemCommand::IncrByFloat
+                | SortedBucketItemCommand::SetNx
         );
         if is_read_modify_write && !matches!(self.mode, Mode::Strong | Mode::Counter) {
             return Err(Reply::error(&format!(
@@ -153,12 +155,12 @@ impl BucketKind {
             )));
         }
         let members = &argv[2..];
-        if let ArgSplit::Each(count, _) = split
+        if let ArgumentGrouping::Each(count, _) = split
             && !members.len().is_multiple_of(count.into())
         {
             return Err(Reply::wrong_arity(name));
         }
-        let max = SORT_BYTES_MAX - 1;
+        let max = SORT_KEY_BYTES_MAX - 1;
         if split
             .split_arguments(members)
             .any(|part| part[0].len() > max)
@@ -167,7 +169,7 @@ impl BucketKind {
                 "a field or member must be at most {max} bytes in this bucket"
             )));
         }
-        let prefix = if command.has_flag(Flag::Hash) {
+        let prefix = if command.has_flag(CommandFlag::Hash) {
             FIELD_PREFIX
         } else {
             MEMBER_PREFIX
@@ -194,19 +196,27 @@ fn counter_bucket_error(name: &str) -> Reply {
 }
 
 /// Returns the step on the record of one field or member. `args` are the arguments after its name.
-fn field_or_member_command(command: &CommandSpec, item: ItemCommand, args: &[Bytes]) -> KeyCommand {
+fn field_or_member_command(
+    command: &CommandSpec,
+    item: SortedBucketItemCommand,
+    args: &[Bytes],
+) -> KeyCommand {
     let step = |apply: CommandFn, effect| {
         KeyCommand::new(apply, args.to_vec(), command.may_write(), effect)
     };
     match item {
-        ItemCommand::Del => step(keys::del, KeyEffect::Deletes),
-        ItemCommand::Exists => step(keys::exists, KeyEffect::NeedsPresence),
-        ItemCommand::Get => step(strings::get, KeyEffect::NeedsValue),
-        ItemCommand::IncrBy => step(strings::incrby, KeyEffect::effect_of_incrby(args)),
-        ItemCommand::IncrByFloat => step(strings::incrbyfloat, KeyEffect::NeedsValue),
-        ItemCommand::Set => step(replace_item_value, KeyEffect::NeedsPresence),
-        ItemCommand::SetNx => step(strings::setnx, KeyEffect::NeedsValue),
-        ItemCommand::StrLen => step(strings::strlen, KeyEffect::NeedsValue),
+        SortedBucketItemCommand::Del => step(keys::del, EffectOnValue::Deletes),
+        SortedBucketItemCommand::Exists => step(keys::exists, EffectOnValue::NeedsPresence),
+        SortedBucketItemCommand::Get => step(strings::get, EffectOnValue::NeedsValue),
+        SortedBucketItemCommand::IncrBy => {
+            step(strings::incrby, EffectOnValue::effect_of_incrby(args))
+        }
+        SortedBucketItemCommand::IncrByFloat => {
+            step(strings::incrbyfloat, EffectOnValue::NeedsValue)
+        }
+        SortedBucketItemCommand::Set => step(replace_item_value, EffectOnValue::NeedsPresence),
+        SortedBucketItemCommand::SetNx => step(strings::setnx, EffectOnValue::NeedsValue),
+        SortedBucketItemCommand::StrLen => step(strings::strlen, EffectOnValue::NeedsValue),
     }
 }
 
@@ -216,8 +226,8 @@ fn field_or_member_command(command: &CommandSpec, item: ItemCommand, args: &[Byt
     clippy::unnecessary_wraps,
     reason = "all commands have the same signature"
 )]
-fn replace_item_value(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+fn replace_item_value(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     let is_new = !entry.delete();
-    entry.set_value(Value::String(args.first().cloned().unwrap_or_default()));
+    entry.replace_value_keep_expiry(Value::String(args.first().cloned().unwrap_or_default()));
     Ok(Reply::from_bool(is_new))
 }

@@ -26,10 +26,10 @@ use crate::{glob::Glob, resp::Reply, value::KeyState};
 pub(crate) type Args<'a> = &'a [Bytes];
 /// The result of a command. An error is a reply too; `Err` only lets a command end early with `?`.
 pub(crate) type CmdResult = Result<Reply, Reply>;
-pub(crate) type CommandFn = fn(&mut KeyState, Args<'_>, &mut Env) -> CmdResult;
+pub(crate) type CommandFn = fn(&mut KeyState, Args<'_>, &mut CommandEnv) -> CmdResult;
 
 /// The time limit that the server sets for a script or transaction.
-pub trait Deadline: Debug + Send + Sync {
+pub trait ExecutionDeadline: Debug + Send + Sync {
     /// True once the deadline has passed. Must be cheap, because scripts poll it at every step.
     fn has_passed(&self) -> bool;
 
@@ -41,7 +41,7 @@ pub trait Deadline: Debug + Send + Sync {
 
 /// The environment of a command: time, random numbers and limits.
 #[derive(Debug)]
-pub struct Env {
+pub struct CommandEnv {
     /// The cluster time in Unix milliseconds. `None` until the node has synchronized its clock.
     pub time_ms: Option<u64>,
     /// The bucket's time to live for values without an expiry, in milliseconds.
@@ -49,7 +49,7 @@ pub struct Env {
     /// The bucket's maximum value size, in bytes.
     pub value_bytes_max: usize,
     /// A script or transaction that is still running at this deadline is rolled back.
-    pub deadline: Option<Arc<dyn Deadline>>,
+    pub deadline: Option<Arc<dyn ExecutionDeadline>>,
     rng: Pcg64Mcg,
 }
 
@@ -61,7 +61,7 @@ pub fn clock_unsynced_error() -> Reply {
     Reply::Error(message.to_owned())
 }
 
-impl Env {
+impl CommandEnv {
     /// Returns an environment with random numbers from this seed.
     #[must_use]
     pub fn new(seed: u64) -> Self {
@@ -75,7 +75,9 @@ impl Env {
     }
 
     pub(crate) fn is_past_deadline(&self) -> bool {
-        self.deadline.as_deref().is_some_and(Deadline::has_passed)
+        self.deadline
+            .as_deref()
+            .is_some_and(ExecutionDeadline::has_passed)
     }
 
     /// Returns the cluster time, or an error reply if the node's clock is not synchronized yet.
@@ -100,7 +102,7 @@ pub(crate) fn syntax_error() -> Reply {
 
 /// Returns the indices from `start` to `end`, inclusive, in a sequence of `len` elements. Negative
 /// indices count from the end.
-pub(crate) fn index_range(start: i64, end: i64, len: usize) -> std::ops::Range<usize> {
+pub(crate) fn resolve_index_range(start: i64, end: i64, len: usize) -> std::ops::Range<usize> {
     let length = i64::try_from(len).unwrap_or(i64::MAX);
     let from_start = |position: i64| {
         if position < 0 {
@@ -115,7 +117,7 @@ pub(crate) fn index_range(start: i64, end: i64, len: usize) -> std::ops::Range<u
     index(start)..index(end).max(index(start))
 }
 
-pub(crate) fn integer_at(args: &[Bytes], at: usize) -> Result<i64, Reply> {
+pub(crate) fn integer_arg_at(args: &[Bytes], at: usize) -> Result<i64, Reply> {
     integer_arg(&args[at])
 }
 
@@ -124,7 +126,7 @@ pub(crate) fn is_keyword(argument: &[u8], word: &str) -> bool {
 }
 
 /// Parses the optional count argument of a command such as `LPOP`.
-pub(crate) fn optional_count(args: &[Bytes]) -> Result<Option<usize>, Reply> {
+pub(crate) fn parse_optional_count(args: &[Bytes]) -> Result<Option<usize>, Reply> {
     let Some(count) = args.first() else {
         return Ok(None);
     };
@@ -185,7 +187,7 @@ pub(crate) fn add_decimals(
 /// The maximum number of random elements in one reply, if repetitions are allowed.
 const RANDOM_ELEMENTS_MAX: usize = 100_000;
 
-pub(crate) fn wrong_type() -> Reply {
+pub(crate) fn wrong_type_error() -> Reply {
     let message = "WRONGTYPE Operation against a key holding the wrong kind of value";
     Reply::Error(message.to_owned())
 }
@@ -195,7 +197,7 @@ pub(crate) fn wrong_type() -> Reply {
 pub(crate) fn pick_random_elements<T: Clone>(
     mut items: Vec<T>,
     count: i64,
-    env: &mut Env,
+    env: &mut CommandEnv,
 ) -> Result<Vec<T>, Reply> {
     if items.is_empty() {
         return Ok(items);

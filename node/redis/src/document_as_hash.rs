@@ -9,13 +9,13 @@ use bytes::Bytes;
 use serde_json::value::RawValue;
 
 use crate::{
-    command::{KeyCommand, KeyEffect},
+    command::{EffectOnValue, KeyCommand},
     resp::Reply,
     value::Value,
 };
 
 /// Converts a document into a hash of its top-level fields. `None` if it is not a JSON object.
-pub(crate) fn decode(json: &Bytes) -> Option<Value> {
+pub(crate) fn document_to_hash(json: &Bytes) -> Option<Value> {
     let fields: BTreeMap<String, &RawValue> = serde_json::from_slice(json).ok()?;
     let fields = fields.into_iter().map(|(name, value)| {
         let text =
@@ -26,7 +26,7 @@ pub(crate) fn decode(json: &Bytes) -> Option<Value> {
 }
 
 /// Returns the document for a hash of UTF-8 text, or for a string that is a JSON object.
-pub(crate) fn encode(value: &Value) -> Option<Bytes> {
+pub(crate) fn value_to_document(value: &Value) -> Option<Bytes> {
     match value {
         Value::Hash(hash) => {
             let fields = hash
@@ -35,33 +35,35 @@ pub(crate) fn encode(value: &Value) -> Option<Bytes> {
             let fields: BTreeMap<_, _> = fields.collect::<Option<_>>()?;
             serde_json::to_vec(&fields).ok().map(Bytes::from)
         }
-        Value::String(json) => decode(json).map(|_| json.clone()),
+        Value::String(json) => document_to_hash(json).map(|_| json.clone()),
         Value::Set(_) | Value::Zset(_) | Value::List(_) => None,
     }
 }
 
 /// Rejects a command that document buckets do not support. `name` is used in the error message.
-pub(crate) fn check_supported(name: &str, step: &KeyCommand) -> Result<(), Reply> {
+pub(crate) fn check_command_supported(name: &str, step: &KeyCommand) -> Result<(), Reply> {
     if !step.writes {
         return Ok(());
     }
     let words = step.arguments();
     match step.effect {
-        KeyEffect::SetsFields if !words.len().is_multiple_of(2) => Err(Reply::wrong_arity(name)),
-        KeyEffect::SetsFields if words.iter().any(|word| str::from_utf8(word).is_err()) => {
+        EffectOnValue::SetsFields if !words.len().is_multiple_of(2) => {
+            Err(Reply::wrong_arity(name))
+        }
+        EffectOnValue::SetsFields if words.iter().any(|word| str::from_utf8(word).is_err()) => {
             Err(Reply::error(
                 "the fields and values of a document must be UTF-8; nothing was applied. Encode binary \
              data, for example in base64",
             ))
         }
-        KeyEffect::SetsFields
-        | KeyEffect::RemovesFields
-        | KeyEffect::Deletes
-        | KeyEffect::ChangesExpiry => Ok(()),
-        KeyEffect::NeedsValue
-        | KeyEffect::Replaces
-        | KeyEffect::NeedsPresence
-        | KeyEffect::Adds(_) => Err(unsupported_error(name)),
+        EffectOnValue::SetsFields
+        | EffectOnValue::RemovesFields
+        | EffectOnValue::Deletes
+        | EffectOnValue::ChangesExpiry => Ok(()),
+        EffectOnValue::NeedsValue
+        | EffectOnValue::Replaces
+        | EffectOnValue::NeedsPresence
+        | EffectOnValue::Adds(_) => Err(unsupported_error(name)),
     }
 }
 
@@ -72,17 +74,17 @@ pub(crate) fn unsupported_error(name: &str) -> Reply {
     ))
 }
 
-/// Builds the merge patch for commands that passed [`check_supported`]. A field is included even if its value
+/// Builds the merge patch for commands that passed [`check_command_supported`]. A field is included even if its value
 /// is unchanged, because the write must win over a concurrent removal and resolve any conflict.
 pub(crate) fn build_merge_patch<'a>(steps: impl Iterator<Item = &'a KeyCommand>) -> Bytes {
     let text = |word: &'a Bytes| str::from_utf8(word).ok();
     let mut fields: BTreeMap<&str, Option<&str>> = BTreeMap::new();
     for step in steps {
         let words = step.arguments();
-        if step.effect == KeyEffect::SetsFields {
+        if step.effect == EffectOnValue::SetsFields {
             let pairs = words.chunks_exact(2);
             fields.extend(pairs.filter_map(|pair| Some((text(&pair[0])?, text(&pair[1])))));
-        } else if step.effect == KeyEffect::RemovesFields {
+        } else if step.effect == EffectOnValue::RemovesFields {
             fields.extend(words.iter().filter_map(text).map(|name| (name, None)));
         }
     }

@@ -37,14 +37,14 @@ impl AutomatonBlock {
         star_mask: 0,
     };
 
-    fn accept_byte_range(&mut self, state: u64, bytes: RangeInclusive<u8>) {
+    fn add_byte_range_transition(&mut self, state: u64, bytes: RangeInclusive<u8>) {
         for byte in bytes {
             self.byte_masks[usize::from(byte)] |= state;
         }
     }
 
     /// Parses a character class after its `[`, and returns the rest of the pattern.
-    fn parse_class<'a>(&mut self, state: u64, mut pattern: &'a [u8]) -> &'a [u8] {
+    fn parse_character_class<'a>(&mut self, state: u64, mut pattern: &'a [u8]) -> &'a [u8] {
         if let [b'^', rest @ ..] = pattern {
             self.negation_mask |= state;
             pattern = rest;
@@ -56,7 +56,7 @@ impl AutomatonBlock {
                 [first, b'-', last, rest @ ..] if *first != b'\\' => (first, last, rest),
                 [b'\\', single, rest @ ..] | [single, rest @ ..] => (single, single, rest),
             };
-            self.accept_byte_range(state, *first.min(last)..=*first.max(last));
+            self.add_byte_range_transition(state, *first.min(last)..=*first.max(last));
             pattern = rest;
         }
     }
@@ -90,9 +90,9 @@ impl Glob {
                     block.negation_mask |= state;
                     rest
                 }
-                [b'[', rest @ ..] => block.parse_class(state, rest),
+                [b'[', rest @ ..] => block.parse_character_class(state, rest),
                 [b'\\', byte, rest @ ..] | [byte, rest @ ..] => {
-                    block.accept_byte_range(state, *byte..=*byte);
+                    block.add_byte_range_transition(state, *byte..=*byte);
                     rest
                 }
             };

@@ -26,8 +26,8 @@ use quorate_wire::{
 
 pub use self::error_replies::{error_reply, key_siblings_error, siblings_error};
 use crate::{
-    command::{CausalPut, KeyCommand, KeyEffect},
-    commands::Env,
+    command::{CausalPut, EffectOnValue, KeyCommand},
+    commands::CommandEnv,
     document_as_hash,
     resp::{ARGUMENT_BYTES_MAX, Reply},
     value::{KeyState, Value},
@@ -38,7 +38,7 @@ const BATCH_JOBS_MAX: usize = 256;
 /// The maximum number of retries of a conditional write that fails because another node wrote the key first.
 const CONFLICT_RETRIES_MAX: u32 = 200;
 /// The longest time for such retries, in milliseconds.
-const RETRY_MS_MAX: u64 = 5_000;
+const CONFLICT_RETRY_MS_MAX: u64 = 5_000;
 /// The most work (commands times bytes of value) that `advance` may do on a thread that serves
 /// requests. That takes a few milliseconds at most; heavier calls need a separate thread.
 const INLINE_WORK_MAX: usize = 256 << 10;
@@ -48,15 +48,15 @@ pub const REPLIES_BYTES_MAX: usize = 16 << 20;
 /// An upper bound on the bytes that a command adds to a value beyond its arguments, such as a sum's digits.
 const VALUE_GROWTH_BYTES_MAX: usize = 512;
 /// The timeout of each read or write that a key's queue sends to the Quorate node, in milliseconds.
-pub const TIMEOUT_MS: u32 = 5_000;
+pub const NODE_REQUEST_TIMEOUT_MS: u32 = 5_000;
 
 /// The replies to a command or transaction. `Ok(None)` if a `WATCH` aborted the transaction; `Err` if
 /// the cluster failed.
-pub type Replies = Result<Option<Vec<Reply>>, Reply>;
+pub type CommandReplies = Result<Option<Vec<Reply>>, Reply>;
 
 /// Commands that are applied to a key atomically: a single command, or a transaction.
 #[derive(Debug)]
-pub struct Submission<W> {
+pub struct AtomicCommandGroup<W> {
     /// The recipient of the replies.
     pub waiter: W,
     /// The commands, in order.
@@ -67,8 +67,8 @@ pub struct Submission<W> {
 
 /// Why a script or transaction was rolled back and deferred.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum DeferReason {
-    /// The [deadline](Env::deadline) has passed.
+pub enum ScriptDeferReason {
+    /// The [deadline](CommandEnv::deadline) has passed.
     Time,
     /// The memory for replies of this many bytes could not be reserved.
     Memory(usize),
@@ -76,12 +76,12 @@ pub enum DeferReason {
 
 /// The result of [`KeyQueue::advance`]: the next request to send, and the finished commands.
 #[derive(Debug)]
-pub struct QueueProgress<W> {
+pub struct NextRequestAndReplies<W> {
     /// The next read or write to send to the Quorate node; pass the response to
     /// [`KeyQueue::advance`]. `None` if no command waits, so the queue can be dropped.
     pub request: Option<Request>,
     /// The finished Redis commands and transactions: each one's recipient, with its replies.
-    pub done: Vec<(W, Replies)>,
+    pub done: Vec<(W, CommandReplies)>,
 }
 
 /// The state, version and context of a key before a batch of commands is applied.
@@ -97,14 +97,14 @@ struct StateBeforeBatch {
 #[derive(Debug)]
 enum QueuePhase<W> {
     Idle,
-    Reading(Vec<Submission<W>>),
+    Reading(Vec<AtomicCommandGroup<W>>),
     /// The key's new value is being written. The prepared Redis replies are sent if the write succeeds.
-    Writing(Vec<Submission<W>>, Vec<Replies>, KeyState),
+    Writing(Vec<AtomicCommandGroup<W>>, Vec<CommandReplies>, KeyState),
     /// One combined increment for all these commands is in progress. The numbers are their individual
     /// amounts.
-    Incrementing(Vec<Submission<W>>, Vec<i64>),
+    Incrementing(Vec<AtomicCommandGroup<W>>, Vec<i64>),
     /// A put with a client-supplied causal context is in progress. It is never batched.
-    CausalPutting(Vec<Submission<W>>),
+    CausalPutting(Vec<AtomicCommandGroup<W>>),
 }
 
 /// The commands that wait for one key, on this node.
@@ -113,7 +113,7 @@ pub struct KeyQueue<W> {
     bucket: String,
     name: Name,
     mode: Mode,
-    waiting: VecDeque<Submission<W>>,
+    waiting: VecDeque<AtomicCommandGroup<W>>,
     phase: QueuePhase<W>,
     /// The key's state after this queue's last write, which saves the next read.
     cached: Option<StateBeforeBatch>,
@@ -128,7 +128,7 @@ pub struct KeyQueue<W> {
     /// Reserves memory for a recipient's replies. Returns false if not enough is available.
     reserve: fn(&mut W, usize) -> bool,
     /// Why the current submission was deferred, if it was.
-    defer_reason: Option<DeferReason>,
+    defer_reason: Option<ScriptDeferReason>,
 }
 
 impl<W> KeyQueue<W> {
@@ -161,7 +161,7 @@ impl<W> KeyQueue<W> {
     /// Returns the recipient and the reason, if the last [`advance`](Self::advance) deferred a submission.
     /// The pending request is then a read for that submission alone, so an error response fails only that
     /// submission.
-    pub fn deferred_submission(&mut self) -> Option<(&mut W, DeferReason)> {
+    pub fn deferred_submission(&mut self) -> Option<(&mut W, ScriptDeferReason)> {
         let (Some(reason), QueuePhase::Reading(jobs)) = (self.defer_reason.take(), &mut self.phase)
         else {
             return None;
@@ -186,14 +186,14 @@ impl<W> KeyQueue<W> {
 
     /// Queues a command or transaction. If no request to the node is in progress, the caller must
     /// then call [`advance`](Self::advance).
-    pub fn push(&mut self, job: Submission<W>) {
+    pub fn push(&mut self, job: AtomicCommandGroup<W>) {
         self.waiting.push_back(job);
     }
 
     /// Returns true if [`advance`](Self::advance) with this response is cheap enough to run on a
     /// thread that serves requests.
     #[must_use]
-    pub fn can_advance_inline(&self, response: Option<&Response>) -> bool {
+    pub fn is_advance_cheap(&self, response: Option<&Response>) -> bool {
         let mut bytes = self.value_bytes;
         let mut active = &[][..];
         match (&self.phase, response) {
@@ -216,9 +216,14 @@ impl<W> KeyQueue<W> {
     }
 
     /// Handles the response to the queue's last request. Returns the next request and the finished replies.
-    pub fn advance(&mut self, response: Option<Response>, env: &mut Env) -> QueueProgress<W> {
+    pub fn advance(
+        &mut self,
+        response: Option<Response>,
+        env: &mut CommandEnv,
+    ) -> NextRequestAndReplies<W> {
         let mut done = Vec::new();
-        let mut request = response.and_then(|response| self.on_response(response, env, &mut done));
+        let mut request =
+            response.and_then(|response| self.on_read_or_write_response(response, env, &mut done));
         while request.is_none() && !self.waiting.is_empty() {
             let max = if self.unbatched_left == 0 {
                 BATCH_JOBS_MAX
@@ -232,7 +237,7 @@ impl<W> KeyQueue<W> {
             self.first_conflict_ms = None;
             request = self.start_batch(jobs, env, &mut done);
         }
-        QueueProgress { request, done }
+        NextRequestAndReplies { request, done }
     }
 
     /// Returns the number of consecutive write conflicts of the current batch.
@@ -252,17 +257,17 @@ impl<W> KeyQueue<W> {
     }
 
     /// Counts a write conflict. Returns the read that begins the next attempt, or fails the commands after
-    /// [`CONFLICT_RETRIES_MAX`] conflicts or [`RETRY_MS_MAX`].
+    /// [`CONFLICT_RETRIES_MAX`] conflicts or [`CONFLICT_RETRY_MS_MAX`].
     fn retry_after_conflict(
         &mut self,
-        jobs: Vec<Submission<W>>,
-        env: &Env,
-        done: &mut Vec<(W, Replies)>,
+        jobs: Vec<AtomicCommandGroup<W>>,
+        env: &CommandEnv,
+        done: &mut Vec<(W, CommandReplies)>,
     ) -> Option<Request> {
         self.conflicts += 1;
         self.first_conflict_ms = self.first_conflict_ms.or(env.time_ms);
         let times = self.first_conflict_ms.zip(env.time_ms);
-        let is_late = times.is_some_and(|(first, now)| now > first + RETRY_MS_MAX);
+        let is_late = times.is_some_and(|(first, now)| now > first + CONFLICT_RETRY_MS_MAX);
         if self.conflicts <= CONFLICT_RETRIES_MAX && !is_late {
             return Some(self.start_read(jobs));
         }
@@ -278,11 +283,11 @@ impl<W> KeyQueue<W> {
         let batchable = jobs
             .iter()
             .take(BATCH_JOBS_MAX)
-            .take_while(|job| causal_put(job).is_none());
+            .take_while(|job| causal_put_of_job(job).is_none());
         let jobs = &jobs[..batchable.count().max(1)];
         if self.mode == Mode::Document {
             // Batch only `HSET`s and reads: a patch cannot delete or renew, and `HDEL` needs more replicas.
-            let shares = |job: &&Submission<W>| {
+            let shares = |job: &&AtomicCommandGroup<W>| {
                 only_sets_hash_fields(job) || !job.steps.iter().any(|step| step.writes)
             };
             return jobs.iter().take_while(shares).count().max(1);
@@ -290,7 +295,9 @@ impl<W> KeyQueue<W> {
         if self.mode != Mode::Counter {
             return jobs.len();
         }
-        let adds = |job: &Submission<W>| increment_amounts(std::slice::from_ref(job)).is_some();
+        let adds = |job: &AtomicCommandGroup<W>| {
+            amounts_if_all_increments(std::slice::from_ref(job)).is_some()
+        };
         let batchable_run = jobs
             .chunk_by(|a, b| adds(a) == adds(b))
             .next()
@@ -298,84 +305,91 @@ impl<W> KeyQueue<W> {
         let mut counts = (1..=batchable_run.len()).rev();
         counts
             .find(|count| {
-                !adds(&batchable_run[0]) || increment_amounts(&batchable_run[..*count]).is_some()
+                !adds(&batchable_run[0])
+                    || amounts_if_all_increments(&batchable_run[..*count]).is_some()
             })
             .unwrap_or(1)
     }
 
     fn start_batch(
         &mut self,
-        jobs: Vec<Submission<W>>,
-        env: &mut Env,
-        done: &mut Vec<(W, Replies)>,
+        jobs: Vec<AtomicCommandGroup<W>>,
+        env: &mut CommandEnv,
+        done: &mut Vec<(W, CommandReplies)>,
     ) -> Option<Request> {
-        if let Some(put) = jobs.first().and_then(causal_put).cloned() {
+        if let Some(put) = jobs.first().and_then(causal_put_of_job).cloned() {
             self.cached = None;
             self.phase = QueuePhase::CausalPutting(jobs);
             return Some(Request::Put(WriteRequest {
                 value: Some(put.value),
                 context: put.context,
-                ..self.write_template()
+                ..self.common_write_fields()
             }));
         }
         let watched = jobs.iter().any(|job| job.watched_version.is_some());
         if let Some(base) = self.cached.take() {
-            return self.apply_batch(jobs, base, env, false, done);
+            return self.apply_commands_to_state(jobs, base, env, false, done);
         }
         if matches!(self.mode, Mode::Strong | Mode::Counter) && !watched {
-            if let Some(amounts) = increment_amounts(&jobs) {
+            if let Some(amounts) = amounts_if_all_increments(&jobs) {
                 return Some(self.start_increment(jobs, amounts));
             }
             let first = jobs.first().and_then(|job| job.steps.first());
-            if first.is_some_and(|step| step.effect == KeyEffect::Replaces) {
-                return self.apply_batch(jobs, StateBeforeBatch::default(), env, false, done);
+            if first.is_some_and(|step| step.effect == EffectOnValue::Replaces) {
+                return self.apply_commands_to_state(
+                    jobs,
+                    StateBeforeBatch::default(),
+                    env,
+                    false,
+                    done,
+                );
             }
         }
         Some(self.start_read(jobs))
     }
 
-    fn start_read(&mut self, jobs: Vec<Submission<W>>) -> Request {
+    fn start_read(&mut self, jobs: Vec<AtomicCommandGroup<W>>) -> Request {
         self.phase = QueuePhase::Reading(jobs);
         Request::Get(GetRequest {
             bucket: self.bucket.clone(),
             key: self.name.key.clone(),
             sort: self.name.sort.clone(),
-            timeout_ms: TIMEOUT_MS,
+            timeout_ms: NODE_REQUEST_TIMEOUT_MS,
             ..GetRequest::default()
         })
     }
 
     /// Returns the fields common to all writes. The sender fills in the operation id.
-    fn write_template(&self) -> WriteRequest {
+    fn common_write_fields(&self) -> WriteRequest {
         WriteRequest {
             bucket: self.bucket.clone(),
             key: self.name.key.clone(),
             sort: self.name.sort.clone(),
-            timeout_ms: TIMEOUT_MS,
+            timeout_ms: NODE_REQUEST_TIMEOUT_MS,
             ..WriteRequest::default()
         }
     }
 
-    fn start_increment(&mut self, jobs: Vec<Submission<W>>, amounts: Vec<i64>) -> Request {
+    fn start_increment(&mut self, jobs: Vec<AtomicCommandGroup<W>>, amounts: Vec<i64>) -> Request {
         let sum: i64 = amounts.iter().sum();
         self.phase = QueuePhase::Incrementing(jobs, amounts);
         Request::Put(WriteRequest {
             value: Some(sum.to_string().into()),
             update: UpdateKind::Increment,
-            ..self.write_template()
+            ..self.common_write_fields()
         })
     }
 
     /// Applies the queued commands to the key state `base`, and returns the request that writes the
     /// result. If they change nothing and `base` is only cached, returns a read instead, because the
     /// cache may be stale.
-    fn apply_batch(
+    fn apply_commands_to_state(
         &mut self,
-        mut jobs: Vec<Submission<W>>,
+        mut jobs: Vec<AtomicCommandGroup<W>>,
         base: StateBeforeBatch,
-        env: &mut Env,
+        env: &mut CommandEnv,
         was_read: bool,
-        done: &mut Vec<(W, Replies)>,
+        done: &mut Vec<(W, CommandReplies)>,
     ) -> Option<Request> {
         let mut entry = base.entry;
         entry.changed = false;
@@ -471,15 +485,15 @@ impl<W> KeyQueue<W> {
     /// Builds the write that stores `entry`, the batch's result. `context` comes from the preceding read.
     fn build_write_request(
         &mut self,
-        jobs: &[Submission<W>],
+        jobs: &[AtomicCommandGroup<W>],
         entry: &KeyState,
         context: Option<Bytes>,
-        env: &Env,
+        env: &CommandEnv,
     ) -> WriteRequest {
         let mut write = WriteRequest {
             expires_at_ms: entry.expires_at_ms,
             context,
-            ..self.write_template()
+            ..self.common_write_fields()
         };
         let is_delete = entry.value.is_none();
         let can_renew = matches!(self.mode, Mode::Siblings | Mode::Document);
@@ -504,17 +518,17 @@ impl<W> KeyQueue<W> {
         write
     }
 
-    fn on_response(
+    fn on_read_or_write_response(
         &mut self,
         response: Response,
-        env: &mut Env,
-        done: &mut Vec<(W, Replies)>,
+        env: &mut CommandEnv,
+        done: &mut Vec<(W, CommandReplies)>,
     ) -> Option<Request> {
         let phase = std::mem::replace(&mut self.phase, QueuePhase::Idle);
         match (phase, response) {
             (QueuePhase::Reading(jobs), Response::Got(reply)) => {
                 let base = self.key_state_from_read(reply);
-                return self.apply_batch(jobs, base, env, true, done);
+                return self.apply_commands_to_state(jobs, base, env, true, done);
             }
             // `HSET` needs the document only to count new fields, so it proceeds even if the read failed.
             (QueuePhase::Reading(jobs), Response::Error(error))
@@ -522,7 +536,13 @@ impl<W> KeyQueue<W> {
             {
                 let (patches, others) = jobs.into_iter().partition(only_sets_hash_fields);
                 fail_submissions(others, &error_reply(&error), done);
-                return self.apply_batch(patches, StateBeforeBatch::default(), env, true, done);
+                return self.apply_commands_to_state(
+                    patches,
+                    StateBeforeBatch::default(),
+                    env,
+                    true,
+                    done,
+                );
             }
             (QueuePhase::Writing(jobs, results, entry), Response::Written(reply)) => {
                 self.cached = (self.mode == Mode::Strong).then(|| state_after_write(entry, &reply));
@@ -595,7 +615,7 @@ impl<W> KeyQueue<W> {
             self.value_bytes = first.value.as_ref().map_or(0, Bytes::len);
             entry.expires_at_ms = first.expires_at_ms;
             let decode = if self.mode == Mode::Document {
-                document_as_hash::decode
+                document_as_hash::document_to_hash
             } else {
                 Value::decode
             };
@@ -633,9 +653,9 @@ fn has_unbounded_cost(steps: &[KeyCommand]) -> bool {
 pub fn run_atomically(
     steps: &[KeyCommand],
     entry: &mut KeyState,
-    env: &mut Env,
+    env: &mut CommandEnv,
     reserve: impl FnOnce(usize) -> bool,
-) -> Result<Replies, DeferReason> {
+) -> Result<CommandReplies, ScriptDeferReason> {
     let before = steps.iter().any(|step| step.writes).then(|| entry.clone());
     let mut replies = Vec::with_capacity(steps.len());
     let mut bytes = 0;
@@ -650,7 +670,7 @@ pub fn run_atomically(
         replies.push(reply);
     }
     let undone = if env.is_past_deadline() {
-        Err(DeferReason::Time)
+        Err(ScriptDeferReason::Time)
     } else if is_too_large(bytes) {
         let max = REPLIES_BYTES_MAX >> 20;
         Ok(Err(Reply::error(&format!(
@@ -659,7 +679,7 @@ pub fn run_atomically(
     } else if reserve(bytes) {
         return Ok(Ok(Some(replies)));
     } else {
-        Err(DeferReason::Memory(bytes))
+        Err(ScriptDeferReason::Memory(bytes))
     };
     if let Some(before) = before {
         *entry = before;
@@ -667,28 +687,28 @@ pub fn run_atomically(
     undone
 }
 
-fn only_sets_hash_fields<W>(job: &Submission<W>) -> bool {
-    matches!(&job.steps[..], [step] if step.effect == KeyEffect::SetsFields)
+fn only_sets_hash_fields<W>(job: &AtomicCommandGroup<W>) -> bool {
+    matches!(&job.steps[..], [step] if step.effect == EffectOnValue::SetsFields)
 }
 
 /// Returns true if the submission changes nothing except the key's expiry time.
-fn only_changes_expiry<W>(job: &Submission<W>) -> bool {
+fn only_changes_expiry<W>(job: &AtomicCommandGroup<W>) -> bool {
     job.steps
         .iter()
-        .all(|step| !step.writes || step.effect == KeyEffect::ChangesExpiry)
+        .all(|step| !step.writes || step.effect == EffectOnValue::ChangesExpiry)
 }
 
 /// Returns true if the submission's first command must be rejected if the key has siblings or is corrupt.
-fn needs_unambiguous_value<W>(job: &Submission<W>, mode: Mode) -> bool {
+fn needs_unambiguous_value<W>(job: &AtomicCommandGroup<W>, mode: Mode) -> bool {
     job.steps.first().is_none_or(|step| match step.effect {
-        KeyEffect::Deletes | KeyEffect::NeedsPresence => false,
+        EffectOnValue::Deletes | EffectOnValue::NeedsPresence => false,
         // In a strong bucket an unbatched overwrite skips the read, so it must succeed in a batch too.
-        KeyEffect::Replaces => mode != Mode::Strong,
-        KeyEffect::NeedsValue
-        | KeyEffect::Adds(_)
-        | KeyEffect::ChangesExpiry
-        | KeyEffect::SetsFields
-        | KeyEffect::RemovesFields => true,
+        EffectOnValue::Replaces => mode != Mode::Strong,
+        EffectOnValue::NeedsValue
+        | EffectOnValue::Adds(_)
+        | EffectOnValue::ChangesExpiry
+        | EffectOnValue::SetsFields
+        | EffectOnValue::RemovesFields => true,
     })
 }
 
@@ -711,9 +731,9 @@ fn state_after_write(entry: KeyState, reply: &WriteReply) -> StateBeforeBatch {
 }
 
 /// Returns the amounts to add, if all submissions are single increments with the same sign.
-fn increment_amounts<W>(jobs: &[Submission<W>]) -> Option<Vec<i64>> {
-    let number = |job: &Submission<W>| match &job.steps[..] {
-        [step] if let KeyEffect::Adds(number) = step.effect => Some(number),
+fn amounts_if_all_increments<W>(jobs: &[AtomicCommandGroup<W>]) -> Option<Vec<i64>> {
+    let number = |job: &AtomicCommandGroup<W>| match &job.steps[..] {
+        [step] if let EffectOnValue::Adds(number) = step.effect => Some(number),
         _ => None,
     };
     let amounts: Vec<i64> = jobs.iter().map(number).collect::<Option<_>>()?;
@@ -724,19 +744,27 @@ fn increment_amounts<W>(jobs: &[Submission<W>]) -> Option<Vec<i64>> {
     sum.filter(|_| same_sign).map(|_| amounts)
 }
 
-fn causal_put<W>(job: &Submission<W>) -> Option<&CausalPut> {
+fn causal_put_of_job<W>(job: &AtomicCommandGroup<W>) -> Option<&CausalPut> {
     job.steps.first()?.as_causal_put()
 }
 
-fn reply_to_all<W>(jobs: Vec<Submission<W>>, reply: &Reply, done: &mut Vec<(W, Replies)>) {
+fn reply_to_all<W>(
+    jobs: Vec<AtomicCommandGroup<W>>,
+    reply: &Reply,
+    done: &mut Vec<(W, CommandReplies)>,
+) {
     for job in jobs {
         done.push((job.waiter, Ok(Some(vec![reply.clone()]))));
     }
 }
 
 /// Fails these commands and transactions with `error`. Those that only read never get the error
-/// `UNKNOWN` (outcome unknown), because they have changed nothing.
-fn fail_submissions<W>(jobs: Vec<Submission<W>>, error: &Reply, done: &mut Vec<(W, Replies)>) {
+/// `WITHOUT_SAMPLES` (outcome unknown), because they have changed nothing.
+fn fail_submissions<W>(
+    jobs: Vec<AtomicCommandGroup<W>>,
+    error: &Reply,
+    done: &mut Vec<(W, CommandReplies)>,
+) {
     for job in jobs {
         let writes = job.steps.iter().any(|step| step.writes);
         let error = if !writes && error.is_unknown_outcome() {

@@ -38,4 +38,4 @@ pub mod resp;
 pub mod script;
 pub mod value;
 
-pub use self::commands::{Deadline, Env, ScanOptions, clock_unsynced_error};
+pub use self::commands::{CommandEnv, ExecutionDeadline, ScanOptions, clock_unsynced_error};

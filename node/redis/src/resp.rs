@@ -15,7 +15,7 @@ pub use self::reply::{Encoder, Reply};
 /// The maximum number of arguments of a command.
 const ARGUMENTS_MAX: i64 = 1 << 20;
 /// Longest line, in bytes.
-const LINE_MAX: usize = 64 << 10;
+const LINE_LENGTH_MAX: usize = 64 << 10;
 /// Longest argument, in bytes.
 pub const ARGUMENT_BYTES_MAX: usize = 64 << 20;
 /// After a longer argument the parser starts a new buffer, so that an idle connection frees the large one.
@@ -37,7 +37,7 @@ pub fn argv_memory_bytes(argv: &[Bytes]) -> usize {
 
 /// Copies arguments for long-term storage. A parsed argument would keep the whole receive buffer alive.
 #[must_use]
-pub fn deep_copy(argv: &[Bytes]) -> Argv {
+pub fn deep_copy_argv(argv: &[Bytes]) -> Argv {
     argv.iter()
         .map(|word| Bytes::copy_from_slice(word))
         .collect()
@@ -71,7 +71,7 @@ impl Parser {
 
     /// Returns how many more bytes are needed to complete the current argument.
     #[must_use]
-    pub fn missing_bytes(&self) -> usize {
+    pub fn argument_bytes_missing(&self) -> usize {
         let whole = self.bulk_length.map_or(0, |length| length + 2);
         whole.saturating_sub(self.buffer.len())
     }
@@ -143,7 +143,7 @@ impl Parser {
                 let Some(line) = take_line(&mut self.buffer, "too big inline request")? else {
                     return Ok(None);
                 };
-                let argv = split_inline(&line).ok_or("unbalanced quotes in request")?;
+                let argv = split_inline_command(&line).ok_or("unbalanced quotes in request")?;
                 Ok(Some(argv))
             }
         }
@@ -166,9 +166,9 @@ impl Parser {
 
 /// Takes one line from the buffer, without its line ending. `None` if the line is incomplete.
 fn take_line(buffer: &mut BytesMut, too_long: &str) -> Result<Option<Bytes>, String> {
-    let searched = &buffer[..buffer.len().min(LINE_MAX)];
+    let searched = &buffer[..buffer.len().min(LINE_LENGTH_MAX)];
     let Some(end) = searched.iter().position(|byte| *byte == b'\n') else {
-        if buffer.len() >= LINE_MAX {
+        if buffer.len() >= LINE_LENGTH_MAX {
             return Err(too_long.to_owned());
         }
         return Ok(None);
@@ -187,7 +187,7 @@ fn parse_number(text: &[u8]) -> Option<i64> {
 
 /// Splits an inline command into words. Quotes hold a word together, and double quotes allow escapes.
 /// `None` if the quotes are not balanced.
-fn split_inline(line: &[u8]) -> Option<Argv> {
+fn split_inline_command(line: &[u8]) -> Option<Argv> {
     let mut argv = Argv::new();
     let mut rest = line.trim_ascii();
     while !rest.is_empty() {

@@ -19,9 +19,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 pub use self::limits::MEMORY_BYTES_MAX;
-use self::{limits::Meter, redis_call::ScriptKeyState, sandbox::ScriptOutcome};
+use self::{limits::ScriptResourceMeter, redis_call::ScriptKeyState, sandbox::ScriptOutcome};
 use crate::{
-    commands::{Deadline, Env},
+    commands::{CommandEnv, ExecutionDeadline},
     resp::Reply,
     value::KeyState,
 };
@@ -64,11 +64,11 @@ impl Script {
     /// Returns the stack that a thread needs to compile this source, in bytes. An ordinary script touches
     /// little of it.
     #[must_use]
-    pub fn compile_stack_bytes(source: &[u8]) -> usize {
+    pub fn stack_bytes_to_compile(source: &[u8]) -> usize {
         RUN_STACK_BYTES + source.len().min(SOURCE_BYTES_MAX) * STACK_PER_SOURCE_BYTE
     }
 
-    /// Compiles a script. Call this on a thread with [enough stack](Self::compile_stack_bytes): an overflow
+    /// Compiles a script. Call this on a thread with [enough stack](Self::stack_bytes_to_compile): an overflow
     /// ends the process.
     ///
     /// # Errors
@@ -163,8 +163,8 @@ impl ScriptCall {
     /// script raises an error, exceeds a limit or touches another key.
     ///
     /// The limits count steps and bytes rather than time, so the result does not depend on machine speed.
-    pub fn run(&self, entry: &mut KeyState, env: &mut Env) -> Reply {
-        self.run_until(entry, env, || false)
+    pub fn run(&self, entry: &mut KeyState, env: &mut CommandEnv) -> Reply {
+        self.run_with_deadline(entry, env, || false)
     }
 
     /// Like [`run`](Self::run), but also aborts the script once `is_late` returns true. That callback is
@@ -172,22 +172,27 @@ impl ScriptCall {
     ///
     /// A server needs a time limit against hostile scripts, because the step count ignores operand sizes:
     /// comparing two huge strings counts the same as comparing two numbers.
-    pub fn run_until(
+    pub fn run_with_deadline(
         &self,
         entry: &mut KeyState,
-        env: &mut Env,
+        env: &mut CommandEnv,
         is_late: impl Fn() -> bool + 'static,
     ) -> Reply {
         if self.read_only && self.script.writes == Some(true) {
             return Reply::error("Can not execute a script with write flag using *_ro command.");
         }
-        let mut own_env = Env::new(env.random());
+        let mut own_env = CommandEnv::new(env.random());
         own_env.time_ms = env.time_ms;
         own_env.ttl_ms = env.ttl_ms;
         let access = ScriptKeyState::new(self.keys.first(), entry, own_env, self.may_write());
         let deadline = env.deadline.clone();
-        let is_late = move || is_late() || deadline.as_deref().is_some_and(Deadline::has_passed);
-        let meter = Meter::new(self.script.bytecode.len(), Box::new(is_late));
+        let is_late = move || {
+            is_late()
+                || deadline
+                    .as_deref()
+                    .is_some_and(ExecutionDeadline::has_passed)
+        };
+        let meter = ScriptResourceMeter::new(self.script.bytecode.len(), Box::new(is_late));
         let ScriptOutcome {
             result,
             line,

@@ -103,7 +103,7 @@ pub struct KeyState {
 
 impl KeyState {
     /// Replaces the value, and keeps the expiry.
-    pub(crate) fn set_value(&mut self, value: Value) {
+    pub(crate) fn replace_value_keep_expiry(&mut self, value: Value) {
         self.changed = true;
         self.value = Some(value).filter(|value| !value.is_empty());
         if self.value.is_none() {

@@ -43,7 +43,7 @@ use quorate_client::tls::{Alpn, CertificateExpiry, Credentials, TlsError};
 use quorate_core::{
     cluster::authorization::AccessTable,
     effect::{
-        node_io::{ClockReading, CompactionProgress, HostStatus, Output},
+        node_io::{ClockReading, CompactionProgress, HostStatus, NodeOutput},
         observability_event::Event,
         request_tracking::timeline::Timeline,
     },
@@ -332,7 +332,7 @@ impl Host {
 
         if ring_changed {
             self.clients
-                .send_ring(|| self.lock_state().node.view().ring_reply());
+                .send_ring(|| self.lock_state().node.view().routing_ring_reply());
         }
         self.send_outgoing(outgoing, end);
         if has_commands {
@@ -415,15 +415,15 @@ impl Host {
                     inner.reads_in_flight -= 1;
                     inner
                         .node
-                        .handle_lost_ranges(inner.store.reader().lost_token_ranges());
+                        .handle_lost_token_ranges(inner.store.reader().lost_token_ranges());
                 }
                 // Report new gaps: a write that waited for a store repair may refer to a chunk that was lost.
                 Completion::Written { .. } => inner
                     .node
-                    .handle_lost_ranges(inner.store.reader().lost_token_ranges()),
+                    .handle_lost_token_ranges(inner.store.reader().lost_token_ranges()),
                 Completion::DiskFull { .. } | Completion::Failed { .. } => {}
             }
-            inner.node.handle_completion(now, completion);
+            inner.node.handle_store_completion(now, completion);
         });
     }
 
@@ -441,32 +441,32 @@ impl Host {
         }
         while let Some(output) = inner.node.poll_output() {
             match output {
-                Output::Send { to, class, message } => {
+                NodeOutput::Send { to, class, message } => {
                     if let Some(link) = inner.links.get(&to) {
                         inner
                             .outgoing
                             .push(OutgoingMessage::Message(link.clone(), class, message));
                     }
                 }
-                Output::Connect(member) => self.ensure_peer_link(inner, &member),
-                Output::Disconnect(node) => {
+                NodeOutput::Connect(member) => self.ensure_peer_link(inner, &member),
+                NodeOutput::Disconnect(node) => {
                     if let Some(link) = inner.links.remove(&node) {
                         link.mark_replaced();
                     }
                 }
-                Output::Reply { id, response } => {
+                NodeOutput::Reply { id, response } => {
                     if let Some(request) = inner.open_requests.remove(id.0) {
                         inner
                             .outgoing
                             .push(OutgoingMessage::Response(request, response));
                     }
                 }
-                Output::Store(write @ Command::Write { .. }) => inner.store.queue_write(write),
-                Output::Store(read) => {
+                NodeOutput::Store(write @ Command::Write { .. }) => inner.store.queue_write(write),
+                NodeOutput::Store(read) => {
                     inner.reads_in_flight += 1;
                     inner.queued_reads.push(read);
                 }
-                Output::Event(event) => {
+                NodeOutput::Event(event) => {
                     inner.ring_changed |=
                         matches!(event, Event::RingChanged { .. } | Event::MemberMoved { .. });
                     if matches!(
@@ -707,7 +707,7 @@ impl Host {
                 .filter_map(|link| link.last_connect_error());
             inner
                 .node
-                .handle_lost_ranges(inner.store.reader().lost_token_ranges());
+                .handle_lost_token_ranges(inner.store.reader().lost_token_ranges());
             inner.node.handle_host_status(HostStatus {
                 compaction: disk.compaction.clone(),
                 corruption_findings: disk.evidence.findings,

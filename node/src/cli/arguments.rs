@@ -99,14 +99,14 @@ pub(crate) enum Command {
     #[command(flatten)]
     Node(NodeCommand),
     #[command(flatten)]
-    Tool(ToolCommand),
+    Tool(ShellOrManualCommand),
     /// Any unknown command.
     #[command(external_subcommand)]
     Other(Vec<String>),
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum ToolCommand {
+pub(crate) enum ShellOrManualCommand {
     /// Run many commands over one connection.
     #[command(after_help = examples(&["shell", "--node 127.0.0.1:7401 --pin shell"]))]
     Shell,

@@ -55,7 +55,7 @@ pub(crate) enum HealthCommand {
         "cluster check --down n2,n3",
         "cluster check --down-site us",
     ]))]
-    Check(safe_to_stop::CheckArgs),
+    Check(safe_to_stop::SafeToStopArgs),
     /// Complete a rolling upgrade, after every node runs the new release.
     ///
     /// This enables the features that need new formats. Afterwards no node can be rolled back. If the command

@@ -15,7 +15,7 @@ use quorate_client::Client;
 use self::{
     explain_key::ExplainArgs,
     lock::LockArgs,
-    query::{FindArgs, ItemsArgs},
+    query::{CollectionItemsArgs, FindByIndexArgs},
     read::{GetArgs, KeysArgs},
     write::{
         AppendArgs, DeleteArgs, IncrementArgs, PatchArgs, PutArgs, RenewTtlArgs, SetMemberArgs,
@@ -74,14 +74,14 @@ pub(crate) enum DataCommand {
         "items orders anna --prefix 2026-12 --count",
         "items orders anna --to 2025 --delete",
     ]))]
-    Items(ItemsArgs),
+    Items(CollectionItemsArgs),
     /// Find keys by a field of their JSON values, with an index.
     #[command(after_help = examples(&[
         "find users by-city Oslo",
         "find users by-city --prefix O --limit 10",
         "find users by-city --skipped",
     ]))]
-    Find(FindArgs),
+    Find(FindByIndexArgs),
     /// Run a command while holding a lock in a strong bucket.
     #[command(after_help = examples(&["lock locks nightly -- ./report.sh"]))]
     Lock(LockArgs),

@@ -30,7 +30,7 @@ use crate::cli::{
     node_setup::dev_options::{DevArgs, DevCommand, parse_node_number},
     shell::{
         Shell,
-        prompt::{OnCtrlC, Prompt},
+        prompt::{CtrlCAction, PromptLineReader},
         tab_completion::LineCompleter,
     },
     terminal::{
@@ -89,7 +89,7 @@ impl DevArgs {
         match &self.subcommand {
             None => self.run_cluster(connections, format).await,
             Some(DevCommand::Stop) => {
-                let stopped = stop_all(&self.dir)?;
+                let stopped = stop_all_nodes(&self.dir)?;
                 let text = match stopped {
                     1 => "stopped 1 node".to_owned(),
                     _ => format!("stopped {stopped} nodes"),
@@ -106,12 +106,15 @@ impl DevArgs {
             Some(DevCommand::Cut {
                 site: Some(site), ..
             }) => {
-                self.apply_network_partition(&DevNetwork::cut_site(&self.dir, site)?, format)
+                self.apply_network_partition(&DevNetwork::isolate_site(&self.dir, site)?, format)
                     .await
             }
             Some(DevCommand::Cut { numbers, .. }) => {
-                self.apply_network_partition(&DevNetwork::cut(&self.dir, numbers)?, format)
-                    .await
+                self.apply_network_partition(
+                    &DevNetwork::isolate_nodes(&self.dir, numbers)?,
+                    format,
+                )
+                .await
             }
             Some(DevCommand::Heal) => {
                 self.apply_network_partition(&DevNetwork::fully_connected(&self.dir)?, format)
@@ -125,13 +128,17 @@ impl DevArgs {
         network: &DevNetwork,
         format: OutputFormat,
     ) -> Result<(), Failure> {
-        network.save_and_wait().await?;
+        network.save_and_wait_for_nodes().await?;
         let json = json!({ "sides": network.names_by_side() });
         print_result(format, &json, &self.describe_network_partition(network))
     }
 
     fn describe_network_partition(&self, network: &DevNetwork) -> String {
-        network.describe(&format!("{} dev heal{}", program_path(), self.dir_option()))
+        network.describe(&format!(
+            "{} dev heal{}",
+            program_path(),
+            self.dir_flag_text()
+        ))
     }
 
     async fn add_node(&self, site: Option<&str>, format: OutputFormat) -> Result<(), Failure> {
@@ -142,7 +149,9 @@ impl DevArgs {
             node.check_ports_free()?;
             // Put the new node on one side of any simulated network partition before it starts, or it
             // would bridge the sides.
-            DevNetwork::read(&self.dir)?.save_and_wait().await?;
+            DevNetwork::read_partition_file(&self.dir)?
+                .save_and_wait_for_nodes()
+                .await?;
             node.spawn()?;
             node.wait_ready().await
         };
@@ -192,13 +201,13 @@ impl DevArgs {
         if let Some(warning) = quorate_server::config::build_info::UNOPTIMISED_WARNING {
             print_note(&format!("warning: {warning}"));
         }
-        let text = self.banner(format, &cluster)?;
+        let text = self.startup_banner(format, &cluster)?;
         let written = io::stdout().write_all(text.as_bytes());
         if let Err(error) = written.and_then(|()| io::stdout().flush()) {
             // Printing the banner failed, so nobody knows that the cluster is running. Stop it,
             // unless it is meant to outlive this command.
             if !self.detach && !cluster.was_running {
-                stop_all(&self.dir)?;
+                stop_all_nodes(&self.dir)?;
             }
             exit_if_pipe_closed(&error);
             return Err(error.into());
@@ -209,14 +218,14 @@ impl DevArgs {
         let prompted = self.run_prompt(connections, format, &mut signals).await;
         if cluster.was_running {
             let program = program_path();
-            let at = self.dir_option();
+            let at = self.dir_flag_text();
             print_note(&format!(
                 "the nodes were already running and are left running; stop them with {program} \
                  dev stop{at}"
             ));
             return prompted;
         }
-        stop_all(&self.dir).and(prompted)
+        stop_all_nodes(&self.dir).and(prompted)
     }
 
     async fn start_nodes(&self, rollback: &mut StartupRollback) -> Result<ReadyCluster, Failure> {
@@ -227,15 +236,15 @@ impl DevArgs {
         } else if self.fresh {
             let topology = self
                 .topology
-                .with_defaults_from(&DevNode::read_all_nodes(&self.dir)?);
-            stop_all(&self.dir)?;
+                .with_defaults_from_existing(&DevNode::read_all_nodes(&self.dir)?);
+            stop_all_nodes(&self.dir)?;
             DevDirectory::open(&self.dir)?.remove()?;
             rollback.created_dir = Some(DevDirectory::create(&self.dir, &topology)?);
         } else {
             self.topology
                 .check_matches_existing(&DevNode::read_all_nodes(&self.dir)?)?;
         }
-        let network = DevNetwork::read(&self.dir)?;
+        let network = DevNetwork::read_partition_file(&self.dir)?;
         if network.is_partitioned() {
             print_note(&self.describe_network_partition(&network));
         }
@@ -261,7 +270,7 @@ impl DevArgs {
     }
 
     /// Returns the `--dir` option for printed commands. It is empty for the default directory.
-    fn dir_option(&self) -> String {
+    fn dir_flag_text(&self) -> String {
         match self.dir.as_path() {
             dir if dir == Path::new("quorate-dev") => String::new(),
             dir => format!(" --dir {}", quote(dir.as_os_str().as_encoded_bytes())),
@@ -269,7 +278,11 @@ impl DevArgs {
     }
 
     /// Returns the text that tells the user how to use the running cluster.
-    fn banner(&self, format: OutputFormat, cluster: &ReadyCluster) -> Result<String, Failure> {
+    fn startup_banner(
+        &self,
+        format: OutputFormat,
+        cluster: &ReadyCluster,
+    ) -> Result<String, Failure> {
         let nodes = &cluster.nodes;
         let dir = &self.dir;
         let token = DevDirectory::read_or_create_token(dir)?;
@@ -295,7 +308,7 @@ impl DevArgs {
             return Ok(format!("{json}\n"));
         }
         let program = program_path();
-        let at = self.dir_option();
+        let at = self.dir_flag_text();
         let shown = quote(dir.as_os_str().as_encoded_bytes());
         let profile = match at.as_str() {
             "" => String::new(),
@@ -364,7 +377,8 @@ impl DevArgs {
         connections.target.profile = Some(self.dir.join("client.toml"));
         let mut shell = Shell::new(connections, format);
         let completer = LineCompleter::new(manual::build_clap_command(), PROMPT_COMMANDS);
-        let mut prompt = Prompt::start("dev> ", OnCtrlC::EndInput, completer);
+        let mut prompt =
+            PromptLineReader::start_reading_stdin("dev> ", CtrlCAction::EndInput, completer);
         let terminal = prompt.is_terminal();
         let commands = async {
             while let Some(text) = prompt.next_line().await {
@@ -378,7 +392,7 @@ impl DevArgs {
                         }
                     }
                     None if matches!(text, b"exit" | b"quit") => return,
-                    None => shell.run_interactive(text).await,
+                    None => shell.run_line_and_print(text).await,
                 }
             }
             if !terminal {
@@ -425,7 +439,7 @@ impl StopSignals {
     }
 }
 
-fn stop_all(dir: &Path) -> Result<usize, Failure> {
+fn stop_all_nodes(dir: &Path) -> Result<usize, Failure> {
     let nodes = DevNode::read_all_nodes(dir)?;
     let running: Vec<&DevNode> = nodes.iter().filter(|node| node.request_stop()).collect();
     for node in &running {
@@ -446,7 +460,7 @@ async fn run_prompt_command(dir: &Path, text: &str) -> Result<String, Failure> {
                 ":heal takes no arguments; it heals all network partitions",
             ));
         }
-        ("cut", numbers @ [_, ..]) => DevNetwork::cut(dir, numbers)?,
+        ("cut", numbers @ [_, ..]) => DevNetwork::isolate_nodes(dir, numbers)?,
         (_, [number]) => {
             DevNode::by_number(dir, *number)?
                 .run_process_action(action)
@@ -455,7 +469,7 @@ async fn run_prompt_command(dir: &Path, text: &str) -> Result<String, Failure> {
         }
         _ => return Err(Failure::usage("name one node, for example :kill n2")),
     };
-    network.save_and_wait().await?;
+    network.save_and_wait_for_nodes().await?;
     Ok(network.describe(":heal"))
 }
 

@@ -19,14 +19,14 @@ use crate::cli::{
 
 /// The nodes to connect to, and the timeout.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct ConnectTarget {
+pub(crate) struct ConnectionSettings {
     pub(crate) profile: Option<PathBuf>,
     nodes: Vec<String>,
     pin: bool,
     timeout: Option<Duration>,
 }
 
-impl From<&Cli> for ConnectTarget {
+impl From<&Cli> for ConnectionSettings {
     fn from(cli: &Cli) -> Self {
         Self {
             profile: cli.profile.clone(),
@@ -37,7 +37,7 @@ impl From<&Cli> for ConnectTarget {
     }
 }
 
-impl ConnectTarget {
+impl ConnectionSettings {
     /// Returns these connection settings, overridden by the options given on one line of `quorate shell`.
     pub(crate) fn with_overrides(&self, cli: &Cli, matches: &ArgMatches) -> Self {
         let is_given = |id| matches.value_source(id) == Some(ValueSource::CommandLine);
@@ -111,14 +111,14 @@ impl ConnectTarget {
 /// The connections of one command or one shell. Each is opened when it is first needed.
 #[derive(Debug)]
 pub(crate) struct ClusterConnections {
-    pub(crate) target: ConnectTarget,
-    clients: Vec<(ConnectTarget, Client)>,
+    pub(crate) target: ConnectionSettings,
+    clients: Vec<(ConnectionSettings, Client)>,
 }
 
 impl ClusterConnections {
     pub(crate) fn new(cli: &Cli) -> Self {
         Self {
-            target: ConnectTarget::from(cli),
+            target: ConnectionSettings::from(cli),
             clients: Vec::new(),
         }
     }
@@ -131,7 +131,7 @@ impl ClusterConnections {
     }
 
     /// The connection to `target`, opened if necessary.
-    async fn get_or_connect(&mut self, target: &ConnectTarget) -> Result<Client, Failure> {
+    async fn get_or_connect(&mut self, target: &ConnectionSettings) -> Result<Client, Failure> {
         if let Some((_, client)) = self.clients.iter().find(|(known, _)| known == target) {
             return Ok(client.clone());
         }
@@ -153,7 +153,7 @@ impl ClusterConnections {
     /// Runs a command against `target` instead of the default target.
     pub(crate) async fn execute_on_target(
         &mut self,
-        target: &ConnectTarget,
+        target: &ConnectionSettings,
         command: &Command,
         out: &mut Out,
     ) -> Result<u8, Failure> {
@@ -182,13 +182,13 @@ impl ClusterConnections {
                 "this command is not available inside `quorate shell` or at the `dev` prompt",
             )),
         };
-        ended.map_err(|failure| with_status_advice(failure, command))
+        ended.map_err(|failure| suggest_cluster_status(failure, command))
     }
 }
 
 /// Adds the advice to run `cluster status` to an `unavailable` error, unless the message already states which
 /// nodes are up, or that a bulk load is the cause.
-fn with_status_advice(mut failure: Failure, command: &Command) -> Failure {
+fn suggest_cluster_status(mut failure: Failure, command: &Command) -> Failure {
     let status = matches!(
         command,
         Command::Cluster(

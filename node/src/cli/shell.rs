@@ -14,14 +14,14 @@ use quorate_server::view::json_text;
 use serde_json::{json, value::RawValue};
 
 use self::{
-    prompt::{OnCtrlC, Prompt},
+    prompt::{CtrlCAction, PromptLineReader},
     tab_completion::LineCompleter,
 };
 use crate::cli::{
     arguments::{Cli, Command},
     bulk::BulkCommand,
     data::DataCommand,
-    dispatch::{ClusterConnections, ConnectTarget},
+    dispatch::{ClusterConnections, ConnectionSettings},
     failure::Failure,
     help::manual,
     terminal::{
@@ -40,7 +40,8 @@ pub(crate) async fn run(
         manual::build_clap_command(),
         &[("exit", &[]), ("quit", &[])],
     );
-    let mut prompt = Prompt::start("quorate> ", OnCtrlC::ClearLine, completer);
+    let mut prompt =
+        PromptLineReader::start_reading_stdin("quorate> ", CtrlCAction::ClearLine, completer);
     if prompt.is_terminal() {
         print_note(
             "type any command without the leading `quorate`; use Tab to complete, `help` to list \
@@ -49,7 +50,7 @@ pub(crate) async fn run(
     }
     while let Some(text) = prompt.next_line().await {
         if !prompt.is_terminal() {
-            if let Some(response) = shell.run_scripted(&text).await {
+            if let Some(response) = shell.run_line_as_json(&text).await {
                 print_line(response.get())?;
             }
         } else if matches!(text.trim_ascii(), b"exit" | b"quit") {
@@ -59,7 +60,7 @@ pub(crate) async fn run(
             tokio::select! {
                 biased;
                 _ = tokio::signal::ctrl_c() => print_note("interrupted"),
-                () = shell.run_interactive(&text) => {}
+                () = shell.run_line_and_print(&text) => {}
             }
         }
     }
@@ -83,7 +84,7 @@ enum ShellLine {
 
 struct ParsedCommand {
     command: Command,
-    target: ConnectTarget,
+    target: ConnectionSettings,
     format: OutputFormat,
 }
 
@@ -104,7 +105,7 @@ impl Shell {
     }
 
     /// Runs a command for a program that drives the shell, and returns its JSON. `None` for an empty line.
-    async fn run_scripted(&mut self, text: &[u8]) -> Option<Box<RawValue>> {
+    async fn run_line_as_json(&mut self, text: &[u8]) -> Option<Box<RawValue>> {
         let mut out = Out::capturing();
         let result = match self.parse(text) {
             Ok(ShellLine::Empty) => return None,
@@ -127,7 +128,7 @@ impl Shell {
     }
 
     /// Runs a command typed at the terminal, and prints its output.
-    pub(crate) async fn run_interactive(&mut self, text: &[u8]) {
+    pub(crate) async fn run_line_and_print(&mut self, text: &[u8]) {
         let (result, format) = match self.parse(text) {
             Ok(ShellLine::Empty) => return,
             Ok(ShellLine::Help(help)) => (print_line(&help), self.format),

@@ -25,7 +25,7 @@ use std::{
 };
 
 use quorate_core::{
-    model::key::successor,
+    model::key::next_store_key,
     storage::{BucketId, RecordKey, Table, Write},
 };
 use quorate_store::{DiskEngine, DiskOptions, DiskReader, Engine as _, ScanBounds, SyncMode};
@@ -160,7 +160,7 @@ fn scan(reader: &DiskReader, mut bounds: ScanBounds) -> TrialResult<usize> {
         let page = reader.scan(Table::Objects, &bounds)?;
         found += page.items.len();
         match page.items.last() {
-            Some((last, _)) if page.more => bounds.start = successor(last),
+            Some((last, _)) if page.more => bounds.start = next_store_key(last),
             Some(_) | None => return Ok(found),
         }
     }

@@ -9,10 +9,11 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use quorate_core::{
     model::versions::{
-        ApplyOutcome, Context, DotAllocator, OpId, RetryStatus, VersionWrite, apply_client_write,
+        ClientPutOrDelete, ClientWriteOutcome, Context, DotAllocator, OpId, RetryStatus,
+        apply_client_write,
     },
     storage::{
-        BucketId, Command, Completion, IoId, RecordKey, Table, Unreadable, Write,
+        BucketId, Command, Completion, IoId, RecordKey, Table, UnreadableError, Write,
         format::{self, Record},
         record_chunks,
     },
@@ -310,11 +311,11 @@ struct FailingEngine<'a> {
 }
 
 impl Engine for FailingEngine<'_> {
-    fn get(&self, _: Table, _: &[u8]) -> Result<Option<Bytes>, Unreadable> {
+    fn get(&self, _: Table, _: &[u8]) -> Result<Option<Bytes>, UnreadableError> {
         Ok(Some(text_to_bytes("b")))
     }
 
-    fn scan(&self, _: Table, _: &ScanBounds) -> Result<StoreScanPage, Unreadable> {
+    fn scan(&self, _: Table, _: &ScanBounds) -> Result<StoreScanPage, UnreadableError> {
         Ok(StoreScanPage::default())
     }
 
@@ -336,7 +337,7 @@ impl Engine for FailingEngine<'_> {
 }
 
 fn get_and_scan_reassemble_chunked_records(subject: &mut dyn EngineUnderTest) {
-    let write = VersionWrite {
+    let write = ClientPutOrDelete {
         op: OpId {
             principal: 1,
             id: 1,
@@ -353,7 +354,7 @@ fn get_and_scan_reassemble_chunked_records(subject: &mut dyn EngineUnderTest) {
         content_type: None,
     };
     let mut dot_allocator = DotAllocator::new(quorate_ring::NodeUuid::new(1), 1, 9);
-    let ApplyOutcome::NewVersion { version_set, .. } =
+    let ClientWriteOutcome::NewVersion { version_set, .. } =
         apply_client_write(None, &mut dot_allocator, write)
     else {
         panic!("a first write is applied");

@@ -37,14 +37,14 @@ use crate::{
 };
 
 /// The newest format of data directories that this release reads and writes.
-pub const FORMAT: u32 = 5;
+pub const NEWEST_FORMAT: u32 = 5;
 /// The format at cluster version 1; each further version adds one.
-const FORMAT_V1: u32 = 3;
+const FORMAT_AT_CLUSTER_V1: u32 = 3;
 /// The format at the oldest supported cluster version. A new directory starts with it, because its node may
 /// be joining a cluster that can still be rolled back.
 const OLDEST_FORMAT: u32 = 4;
 
-const FORMAT_PREFIX: &str = "quorate store ";
+const FORMAT_FILE_TEXT_PREFIX: &str = "quorate store ";
 const REPAIRED_DIR: &str = "engine.repaired";
 /// The name prefixes of the files that belong in a data directory.
 const OWN_FILE_PREFIXES: &[&str] = &[
@@ -90,7 +90,7 @@ pub enum OpenError {
     },
     /// A newer version of Quorate wrote the directory.
     #[error(
-        "the data directory {} has format {found}, but this version reads up to {FORMAT}",
+        "the data directory {} has format {found}, but this version reads up to {NEWEST_FORMAT}",
         dir.display()
     )]
     FormatTooNew {
@@ -174,7 +174,7 @@ impl DataDirectory {
     pub(super) fn open(path: &Path, options: DiskOptions) -> Result<Self, OpenError> {
         let io = |error: io::Error| OpenError::io(path, &error);
         // Check the format before creating the lock file, so that a rejected directory stays unchanged.
-        choose_engine(path, read_format(path)?, options)?;
+        choose_engine(path, read_engine_from_format_file(path)?, options)?;
         fs::create_dir_all(path).map_err(io)?;
         if let Err(error) = restrict_permissions(path) {
             let dir = path.display();
@@ -197,7 +197,7 @@ impl DataDirectory {
             Err(TryLockError::Error(error)) => return Err(OpenError::io(&lock_path, &error)),
         }
         // Another process may have created the directory before this one got the lock.
-        let found = read_format(path)?;
+        let found = read_engine_from_format_file(path)?;
         let directory = Self {
             path: path.to_owned(),
             kind: choose_engine(path, found, options)?,
@@ -250,12 +250,12 @@ impl DataDirectory {
     /// Links a corrupt SSTable to `engine.damaged-N`, and returns that path. An empty file stands for an
     /// SSTable that is missing or cannot be linked.
     pub(super) fn preserve_corrupt_sstable(&self, table: &Path) -> io::Result<PathBuf> {
-        let saved_as = self.unused_path("engine.damaged-");
+        let saved_as = self.next_unused_numbered_path("engine.damaged-");
         fs::hard_link(table, &saved_as).or_else(|_| File::create_new(&saved_as).map(drop))?;
         Ok(saved_as)
     }
 
-    pub(super) fn meta_copy_path(&self) -> PathBuf {
+    pub(super) fn metadata_backup_path(&self) -> PathBuf {
         self.path.join("engine.meta")
     }
 
@@ -269,14 +269,14 @@ impl DataDirectory {
 
     /// Moves the engine's files aside, to `engine.refused-N`, and returns their new path.
     pub(super) fn quarantine_engine(&self) -> io::Result<PathBuf> {
-        let quarantined = self.unused_path(QUARANTINED_PREFIX);
+        let quarantined = self.next_unused_numbered_path(QUARANTINED_PREFIX);
         fs::rename(self.engine_path(), &quarantined)?;
         self.sync()?;
         Ok(quarantined)
     }
 
     /// The first unused path with this prefix and a number.
-    pub(super) fn unused_path(&self, prefix: &str) -> PathBuf {
+    pub(super) fn next_unused_numbered_path(&self, prefix: &str) -> PathBuf {
         let mut number = 1u32;
         loop {
             let path = self.path.join(format!("{prefix}{number}"));
@@ -300,7 +300,7 @@ impl DataDirectory {
         let Some(version) = writes.iter().filter_map(data_dir_version_in_write).max() else {
             return Ok(());
         };
-        let format = FORMAT_V1 + u32::from(version.get()) - 1;
+        let format = FORMAT_AT_CLUSTER_V1 + u32::from(version.get()) - 1;
         self.write_format(format).map_err(|error| {
             if error.kind() == io::ErrorKind::StorageFull {
                 CommitError::Full
@@ -321,8 +321,10 @@ impl DataDirectory {
             .permissions(Permissions::from_mode(0o666))
             .tempfile_in(&self.path)?;
         match self.kind {
-            EngineKind::Fjall => writeln!(file, "{FORMAT_PREFIX}{format}")?,
-            EngineKind::RocksDb => writeln!(file, "{FORMAT_PREFIX}{format} {}", self.kind)?,
+            EngineKind::Fjall => writeln!(file, "{FORMAT_FILE_TEXT_PREFIX}{format}")?,
+            EngineKind::RocksDb => {
+                writeln!(file, "{FORMAT_FILE_TEXT_PREFIX}{format} {}", self.kind)?
+            }
         }
         file.as_file().sync_all()?;
         file.persist(self.path.join("FORMAT"))?;
@@ -333,8 +335,8 @@ impl DataDirectory {
 impl EngineKind {
     /// Returns the engine that a data directory records, or `None` if it holds no store yet. Only reads.
     /// Fails if this release does not support the directory's format.
-    pub fn read_from_directory(dir: &Path) -> Result<Option<Self>, OpenError> {
-        read_format(dir)
+    pub fn recorded_engine_kind(dir: &Path) -> Result<Option<Self>, OpenError> {
+        read_engine_from_format_file(dir)
     }
 }
 
@@ -342,7 +344,7 @@ impl EngineKind {
 const QUARANTINED_PREFIX: &str = "engine.refused-";
 
 /// True if `path` is an `engine.refused-N`.
-pub(super) fn is_quarantined(path: &Path) -> bool {
+pub(super) fn is_quarantined_engine_path(path: &Path) -> bool {
     path.file_name()
         .and_then(|name| name.to_str()?.strip_prefix(QUARANTINED_PREFIX))
         .is_some_and(|number| number.parse::<u32>().is_ok())
@@ -356,10 +358,10 @@ pub(super) fn corruption_report_path(dir: &Path) -> PathBuf {
 /// Returns the bytes that are free on the disk of `dir`. A disk without inodes for new files counts as full.
 pub fn free_bytes(dir: &Path) -> io::Result<u64> {
     /// Enough for a new WAL, a flush and a MANIFEST.
-    const INODES_MIN: u64 = 8;
+    const FREE_INODES_MIN: u64 = 8;
     let disk = rustix::fs::statvfs(dir)?;
     // A file system that allocates inodes on demand reports none at all.
-    let has_inodes = disk.f_files == 0 || disk.f_favail >= INODES_MIN;
+    let has_inodes = disk.f_files == 0 || disk.f_favail >= FREE_INODES_MIN;
     Ok(if has_inodes {
         disk.f_bavail.saturating_mul(disk.f_frsize)
     } else {
@@ -394,7 +396,7 @@ fn choose_engine(
     }
 }
 
-fn read_format(dir: &Path) -> Result<Option<EngineKind>, OpenError> {
+fn read_engine_from_format_file(dir: &Path) -> Result<Option<EngineKind>, OpenError> {
     let path = dir.join("FORMAT");
     let foreign = |reason: &str| OpenError::NotDataDirectory {
         dir: dir.to_owned(),
@@ -415,19 +417,19 @@ fn read_format(dir: &Path) -> Result<Option<EngineKind>, OpenError> {
     };
     let dir = dir.to_owned();
     let rest = text
-        .strip_prefix(FORMAT_PREFIX)
+        .strip_prefix(FORMAT_FILE_TEXT_PREFIX)
         .unwrap_or_default()
         .trim_end();
     let (number, engine) = rest
         .split_once(' ')
         .unwrap_or((rest, EngineKind::Fjall.name()));
     match number.parse().ok() {
-        Some(OLDEST_FORMAT..=FORMAT) => engine
+        Some(OLDEST_FORMAT..=NEWEST_FORMAT) => engine
             .parse()
             .map(Some)
             .map_err(|_| foreign("its FORMAT file names an unknown engine")),
-        Some(found) if found > FORMAT => Err(OpenError::FormatTooNew { dir, found }),
-        Some(FORMAT_V1) => Err(OpenError::NotFinalized { dir }),
+        Some(found) if found > NEWEST_FORMAT => Err(OpenError::FormatTooNew { dir, found }),
+        Some(FORMAT_AT_CLUSTER_V1) => Err(OpenError::NotFinalized { dir }),
         Some(_) => Err(OpenError::FormatTooOld { dir }),
         None => Err(foreign("its FORMAT file is invalid")),
     }
@@ -530,8 +532,8 @@ mod tests {
                 .filter(|_| kind.is_compiled_in())
             {
                 let directory = DataDirectory::open(&path, by_default(other)).unwrap();
-                directory.write_format(FORMAT).unwrap();
-                assert_eq!(EngineKind::read_from_directory(&path).unwrap(), Some(kind));
+                directory.write_format(NEWEST_FORMAT).unwrap();
+                assert_eq!(EngineKind::recorded_engine_kind(&path).unwrap(), Some(kind));
             }
         }
     }

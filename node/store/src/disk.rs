@@ -29,7 +29,7 @@ pub(crate) mod writer;
 use std::{error::Error, fmt, fs, io, path::Path, thread};
 
 use bytes::Bytes;
-use quorate_core::storage::{DATA_LOSS_MARKER_KEY, Table, Unreadable, Write};
+use quorate_core::storage::{DATA_LOSS_MARKER_KEY, Table, UnreadableError, Write};
 
 use self::{
     lifecycle::{EngineOpenError, MaintenanceFn, MaintenanceThread, OpenedEngine},
@@ -41,10 +41,10 @@ pub use self::{reader::DiskReader, statistics::Statistics};
 use crate::{
     data_directory::{DataDirectory, OpenError, corruption_report_path},
     engine::{
-        CommitError, Engine, LostWrites, OpenReport, QuarantinedEngine, ScanBounds, StoreScanPage,
-        SyncMode,
+        CommitError, Engine, EngineQuarantineReport, LostWritesReport, OpenReport, ScanBounds,
+        StoreScanPage, SyncMode,
     },
-    last_commit_marker::{CommitMarker, MarkerContent},
+    last_commit_marker::{CommitMarker, MarkerReadResult},
     options::{DiskOptions, EngineKind},
 };
 
@@ -78,7 +78,7 @@ impl DiskEngine {
             .display()
             .to_string();
         let (engine, mut opened) = Self::try_open(dir, options)?;
-        opened.quarantined = Some(QuarantinedEngine { moved_to, reason });
+        opened.quarantined = Some(EngineQuarantineReport { moved_to, reason });
         Ok((engine, opened))
     }
 
@@ -91,7 +91,7 @@ impl DiskEngine {
     /// Returns whether `dir` contains a quarantined engine (`engine.refused-N`).
     pub fn has_quarantined_engine(dir: &Path) -> bool {
         let mut entries = dir.read_dir().into_iter().flatten().flatten();
-        entries.any(|entry| crate::data_directory::is_quarantined(&entry.path()))
+        entries.any(|entry| crate::data_directory::is_quarantined_engine_path(&entry.path()))
     }
 
     fn try_open(dir: &Path, options: DiskOptions) -> Result<(Self, OpenReport), OpenError> {
@@ -116,16 +116,16 @@ impl DiskEngine {
             .map_err(|error| OpenError::io(dir, &error))?;
         let sequence = started.sequence;
         let (reason, last) = match content {
-            MarkerContent::Corrupt => {
+            MarkerReadResult::Corrupt => {
                 (Some("its commit marker is unreadable".to_owned()), sequence)
             }
-            MarkerContent::Sequence(marker) if sequence < marker => (
+            MarkerReadResult::Sequence(marker) if sequence < marker => (
                 Some(format!(
                     "the engine is at commit {sequence}, but its commit marker is at {marker}"
                 )),
                 marker,
             ),
-            MarkerContent::Sequence(_) => (None, sequence),
+            MarkerReadResult::Sequence(_) => (None, sequence),
         };
         if reason.is_none() {
             marker.write(sequence).map_err(marker_io)?;
@@ -157,7 +157,7 @@ impl DiskEngine {
         writer: Writer,
         maintain: MaintenanceFn,
         loss: Option<String>,
-    ) -> Result<(Self, Option<LostWrites>), OpenError> {
+    ) -> Result<(Self, Option<LostWritesReport>), OpenError> {
         let path = writer.directory.engine_path();
         let dir = writer.directory.path().to_owned();
         let reader = writer.reader.clone();
@@ -189,7 +189,7 @@ impl DiskEngine {
     fn read_node_metadata(
         &mut self,
         loss: Option<String>,
-    ) -> Result<Option<LostWrites>, Box<dyn Error>> {
+    ) -> Result<Option<LostWritesReport>, Box<dyn Error>> {
         if let Some(reason) = loss {
             let write = Write::Put {
                 table: Table::Meta,
@@ -200,7 +200,7 @@ impl DiskEngine {
         }
         for repairs in 0..=REPAIRS_PER_READ_MAX {
             self.reader.maintenance_queue().await_repair()?;
-            match self.writer.lock().read_meta() {
+            match self.writer.lock().read_meta_table_into_memory() {
                 Ok(()) => break,
                 Err(error) if repairs == REPAIRS_PER_READ_MAX => return Err(error.into()),
                 Err(_) => {}
@@ -210,7 +210,7 @@ impl DiskEngine {
         self.flush()?;
         Ok(self
             .get(Table::Meta, DATA_LOSS_MARKER_KEY)?
-            .map(|reason| LostWrites {
+            .map(|reason| LostWritesReport {
                 reason: String::from_utf8_lossy(&reason).into_owned(),
             }))
     }
@@ -238,11 +238,11 @@ impl DiskEngine {
 }
 
 impl Engine for DiskEngine {
-    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Unreadable> {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, UnreadableError> {
         self.reader.get(table, key)
     }
 
-    fn scan(&self, table: Table, bounds: &ScanBounds) -> Result<StoreScanPage, Unreadable> {
+    fn scan(&self, table: Table, bounds: &ScanBounds) -> Result<StoreScanPage, UnreadableError> {
         self.reader.scan(table, bounds)
     }
 
@@ -256,7 +256,7 @@ impl Engine for DiskEngine {
             writer
                 .reader
                 .adapter
-                .throttle(writes.iter().map(Write::size_bytes).sum())?;
+                .throttle_write(writes.iter().map(Write::size_bytes).sum())?;
             writer.commit(writes, persist)
         })
     }
@@ -274,12 +274,12 @@ impl Engine for DiskEngine {
 fn open_engine(
     directory: &DataDirectory,
     options: DiskOptions,
-    marker: Option<MarkerContent>,
+    marker: Option<MarkerReadResult>,
 ) -> Result<OpenedEngine, OpenError> {
-    let was_used = marker.is_some_and(|marker| marker != MarkerContent::Sequence(0));
+    let was_used = marker.is_some_and(|marker| marker != MarkerReadResult::Sequence(0));
     let marker_sequence = match marker {
-        Some(MarkerContent::Sequence(sequence)) => sequence,
-        Some(MarkerContent::Corrupt) | None => 0,
+        Some(MarkerReadResult::Sequence(sequence)) => sequence,
+        Some(MarkerReadResult::Corrupt) | None => 0,
     };
     let open = || match directory.kind() {
         EngineKind::Fjall => crate::fjall::open(directory, options, marker_sequence),
@@ -308,8 +308,11 @@ fn open_engine(
     // no loss of data. Otherwise a power cut during a cluster's first start could leave several nodes waiting
     // to be rebuilt from each other.
     let engine = directory.engine_path();
-    fs::rename(&engine, directory.unused_path("engine.unfinished-"))
-        .map_err(|error| OpenError::io(&engine, &error))?;
+    fs::rename(
+        &engine,
+        directory.next_unused_numbered_path("engine.unfinished-"),
+    )
+    .map_err(|error| OpenError::io(&engine, &error))?;
     open().map_err(|again| match again {
         EngineOpenError::Corrupt { reason, .. } => OpenError::io(&engine, &reason),
         EngineOpenError::Error(error) => error,

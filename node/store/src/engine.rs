@@ -6,18 +6,18 @@
 
 use bytes::Bytes;
 pub use quorate_core::storage::ScanBounds;
-use quorate_core::storage::{Table, Unreadable, Write};
+use quorate_core::storage::{Table, UnreadableError, Write};
 
 /// An ordered map of bytes per table.
 pub trait Engine {
     /// Reads one key. A missing record is reported as unreadable if it lies in a token range that the
     /// store has lost (a [gap](quorate_core::storage::lost_range)). Reads and scans return a record with its
     /// [chunks](quorate_core::storage::chunks).
-    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Unreadable>;
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, UnreadableError>;
 
     /// Reads keys in order. A scan stops before the first corrupt item; it fails only if
     /// the very first item is corrupt.
-    fn scan(&self, table: Table, bounds: &ScanBounds) -> Result<StoreScanPage, Unreadable>;
+    fn scan(&self, table: Table, bounds: &ScanBounds) -> Result<StoreScanPage, UnreadableError>;
 
     /// Applies all writes or none, in order.
     fn commit(&mut self, writes: &[Write], persist: SyncMode) -> Result<(), CommitError>;
@@ -75,7 +75,7 @@ pub(crate) fn fill_page<V, T, E>(
 }
 
 /// Like [`fill_page`], for whole values. `read` returns `None` for an entry that has been deleted since.
-pub(crate) fn read_page<V, E>(
+pub(crate) fn fill_page_with_whole_values<V, E>(
     bounds: &ScanBounds,
     entries: impl Iterator<Item = Result<V, E>>,
     read: impl Fn(V) -> Result<Option<(Bytes, Bytes)>, E>,
@@ -119,24 +119,24 @@ pub struct OpenReport {
     /// Set if acknowledged writes are lost. The node then needs a new identity, and the data of its
     /// peers. Reported at every start until the node deletes
     /// [`DATA_LOSS_MARKER_KEY`](quorate_core::storage::DATA_LOSS_MARKER_KEY).
-    pub lost_writes: Option<LostWrites>,
+    pub lost_writes: Option<LostWritesReport>,
     /// Set if the engine's files did not open. They were moved aside, and an empty engine was created.
-    pub quarantined: Option<QuarantinedEngine>,
+    pub quarantined: Option<EngineQuarantineReport>,
     /// Set if the journal ended in a partly written batch, which was cut off before the engine opened.
-    pub trimmed_journal: Option<TrimmedJournal>,
+    pub trimmed_journal: Option<JournalTrimReport>,
 }
 
 /// The engine has lost acknowledged writes.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the store has lost acknowledged writes: {reason}")]
-pub struct LostWrites {
+pub struct LostWritesReport {
     /// How the loss was detected.
     pub reason: String,
 }
 
 /// Describes an engine whose files did not open.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct QuarantinedEngine {
+pub struct EngineQuarantineReport {
     /// The directory to which the engine's files were moved.
     pub moved_to: String,
     /// Why the engine did not open.
@@ -145,7 +145,7 @@ pub struct QuarantinedEngine {
 
 /// A journal whose torn end was cut off.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct TrimmedJournal {
+pub struct JournalTrimReport {
     /// The file that holds the part that was cut off.
     pub saved_as: String,
     /// What was wrong with the end that was cut off.

@@ -29,8 +29,8 @@ use std::{io, sync::Arc};
 
 use self::{
     adapter::FjallAdapter,
-    database::{WORKERS, is_corruption},
-    journal_audit::JournalAudit,
+    database::{BACKGROUND_THREADS, is_corruption},
+    journal_audit::JournalAuditResult,
 };
 use crate::{
     data_directory::{DataDirectory, OpenError},
@@ -39,7 +39,7 @@ use crate::{
         key_layout::LAST_COMMIT_NUMBER_KEY,
         lifecycle::{EngineOpenError, OpenedEngine},
     },
-    engine::TrimmedJournal,
+    engine::JournalTrimReport,
     options::DiskOptions,
 };
 
@@ -62,8 +62,11 @@ pub(crate) fn open(
     if existed && !path.join("version").exists() {
         return Err(corrupt("its version file is missing"));
     }
-    let handles = match rebuild_sstable_index::open_rebuilding_indexes(directory, options, WORKERS)
-    {
+    let handles = match rebuild_sstable_index::open_rebuilding_indexes(
+        directory,
+        options,
+        BACKGROUND_THREADS,
+    ) {
         Some(Ok(handles)) => handles,
         Some(Err(error)) if is_corruption(&error) => return Err(corrupt(&error.to_string())),
         Some(Err(error)) => return Err(EngineOpenError::Error(OpenError::io(&path, &error))),
@@ -103,7 +106,7 @@ pub(crate) fn open(
 /// Checks the journals for missing commits, and cuts a partly written batch off the end of the newest one.
 fn audit_and_trim_journals(
     directory: &DataDirectory,
-) -> Result<(JournalAudit, Option<TrimmedJournal>), OpenError> {
+) -> Result<(JournalAuditResult, Option<JournalTrimReport>), OpenError> {
     let engine = directory.engine_path();
     let io = |error: io::Error| OpenError::io(&engine, &error);
     let audit = database::audit_journals(&engine).map_err(io)?;
@@ -112,17 +115,17 @@ fn audit_and_trim_journals(
     };
     let mut trimmed = None;
     if tail.has_later_batch {
-        let copy = directory.unused_path("engine.tail-");
+        let copy = directory.next_unused_numbered_path("engine.tail-");
         tail.save_torn_tail(&copy)
             .and_then(|()| directory.sync())
             .map_err(io)?;
         let saved_as = copy.display().to_string();
-        trimmed = Some(TrimmedJournal {
+        trimmed = Some(JournalTrimReport {
             saved_as,
             reason: tail.reason.to_owned(),
         });
     }
-    tail.truncate().map_err(io)?;
+    tail.truncate_torn_tail().map_err(io)?;
     Ok((audit, trimmed))
 }
 

@@ -124,7 +124,7 @@ impl<E: Engine> CommitWorker<E> {
                 assert!(key.len() <= KEY_BYTES_MAX, "a stored key is bounded");
             }
         }
-        let persist = self.persist_mode();
+        let persist = self.sync_mode_for_batch();
         let outcome = self.commit(0..self.batch.len(), persist);
         let mut completions = Vec::with_capacity(pending.len());
         for pending in pending {
@@ -149,7 +149,7 @@ impl<E: Engine> CommitWorker<E> {
             return Err(CommitError::Failed(reason.clone()));
         }
         let outcome = self.engine.flush();
-        self.record_failure(&outcome);
+        self.remember_fatal_error(&outcome);
         outcome
     }
 
@@ -158,7 +158,7 @@ impl<E: Engine> CommitWorker<E> {
     /// The node's own metadata and its hints are always synced, whatever the durability of objects. If
     /// a power cut undid the node's reservation of version-vector ids, two processes of the node could
     /// create the same dot. And a hint may be the only copy of a write.
-    fn persist_mode(&self) -> SyncMode {
+    fn sync_mode_for_batch(&self) -> SyncMode {
         let own = || {
             self.batch
                 .iter()
@@ -179,11 +179,11 @@ impl<E: Engine> CommitWorker<E> {
             return Ok(());
         }
         let outcome = self.engine.commit(&self.batch[writes], persist);
-        self.record_failure(&outcome);
+        self.remember_fatal_error(&outcome);
         outcome
     }
 
-    fn record_failure(&mut self, outcome: &Result<(), CommitError>) {
+    fn remember_fatal_error(&mut self, outcome: &Result<(), CommitError>) {
         match outcome {
             Ok(()) | Err(CommitError::Full) => {}
             Err(CommitError::Failed(reason)) => self.poisoned = Some(reason.clone()),
@@ -217,7 +217,9 @@ impl<E: Engine> CommitWorker<E> {
                 value: self.engine.get(table, &key),
             },
             PendingCommand::ReadMany(io_id, keys) => {
-                Completion::read_many(io_id, &keys, |table, key| self.engine.get(table, key))
+                Completion::execute_read_many(io_id, &keys, |table, key| {
+                    self.engine.get(table, key)
+                })
             }
             PendingCommand::Scan(io_id, table, bounds) => match self.engine.scan(table, &bounds) {
                 Ok(page) => Completion::Scanned {

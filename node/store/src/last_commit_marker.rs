@@ -44,7 +44,7 @@ pub(super) struct CommitMarker {
 
 /// What was read from an existing marker file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum MarkerContent {
+pub(super) enum MarkerReadResult {
     /// The last commit known to have been durable.
     Sequence(u64),
     /// Neither of the file's two copies of the commit number can be read.
@@ -76,15 +76,15 @@ impl CommitMarker {
     }
 
     /// Opens an existing marker file, and reads the commit number in it.
-    pub(super) fn open(path: &Path) -> io::Result<(Self, MarkerContent)> {
+    pub(super) fn open(path: &Path) -> io::Result<(Self, MarkerReadResult)> {
         let file = OpenOptions::new().read(true).write(true).open(path)?;
         let slots = [read_slot(&file, 0), read_slot(&file, 1)];
         let found = slots.iter().flatten().max().copied();
         // The file has two slots. The next write must not overwrite the one with the newest intact number.
         let slot = u64::from(slots[0].is_some() && slots[0] == found);
         let meta_hash = found.and_then(|(_, hash)| hash);
-        let found = found.map_or(MarkerContent::Corrupt, |(sequence, _)| {
-            MarkerContent::Sequence(sequence)
+        let found = found.map_or(MarkerReadResult::Corrupt, |(sequence, _)| {
+            MarkerReadResult::Sequence(sequence)
         });
         Ok((
             Self {
@@ -157,7 +157,7 @@ mod tests {
         for sequence in 1..8 {
             marker.write(sequence).unwrap();
             let (reopened, found) = CommitMarker::open(&path).unwrap();
-            assert_eq!(found, MarkerContent::Sequence(sequence));
+            assert_eq!(found, MarkerReadResult::Sequence(sequence));
             marker = reopened;
         }
     }
@@ -171,7 +171,7 @@ mod tests {
         marker.write(2).unwrap();
         corrupt_slot(&path, 1);
         let (mut marker, found) = CommitMarker::open(&path).unwrap();
-        assert_eq!(found, MarkerContent::Sequence(1));
+        assert_eq!(found, MarkerReadResult::Sequence(1));
         marker.write(3).unwrap();
         assert_eq!(
             read_slot(&marker.file, 0),
@@ -180,6 +180,9 @@ mod tests {
         );
         corrupt_slot(&path, 0);
         corrupt_slot(&path, 1);
-        assert_eq!(CommitMarker::open(&path).unwrap().1, MarkerContent::Corrupt);
+        assert_eq!(
+            CommitMarker::open(&path).unwrap().1,
+            MarkerReadResult::Corrupt
+        );
     }
 }

@@ -50,11 +50,11 @@ pub mod salvage;
 
 pub use self::{
     commit_loop::run,
-    data_directory::{FORMAT, OpenError, free_bytes},
+    data_directory::{NEWEST_FORMAT, OpenError, free_bytes},
     disk::{DiskEngine, DiskReader, Statistics},
     engine::{
-        CommitError, Engine, LostWrites, OpenReport, QuarantinedEngine, ScanBounds, StoreScanPage,
-        SyncMode, TrimmedJournal,
+        CommitError, Engine, EngineQuarantineReport, JournalTrimReport, LostWritesReport,
+        OpenReport, ScanBounds, StoreScanPage, SyncMode,
     },
     fsync_probe::fdatasync_probe,
     group_commit::{CommitWorker, Durability},

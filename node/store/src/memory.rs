@@ -15,15 +15,15 @@ use std::{
 
 use bytes::Bytes;
 use quorate_core::storage::{
-    DATA_LOSS_MARKER_KEY, Table, Unreadable, Write,
+    DATA_LOSS_MARKER_KEY, Table, UnreadableError, Write,
     lost_range::{Gap, MARKER_KEY_PREFIX},
     record_chunks,
-    scan::{bucket_of, token_of},
+    scan::{bucket_of_store_key, token_of_store_key},
 };
 use rand::Rng;
 
 use crate::engine::{
-    self, CommitError, Engine, LostWrites, OpenReport, QuarantinedEngine, ScanBounds,
+    self, CommitError, Engine, EngineQuarantineReport, LostWritesReport, OpenReport, ScanBounds,
     StoreScanPage, SyncMode,
 };
 
@@ -42,7 +42,7 @@ pub struct MemoryEngine {
     /// The writes of a commit whose sync failed. Reads do not see them, but they may survive a crash.
     failed_commit: Option<Vec<Write>>,
     failure: Option<String>,
-    faults: PendingFaults,
+    faults: PendingInjectedFaults,
     /// Every lost token range since the engine was opened, including ranges that have been refilled.
     earlier_gaps: BTreeSet<Gap>,
 }
@@ -74,23 +74,23 @@ struct UndoEntry {
 
 /// Faults that the simulator has injected, and that have not taken effect yet.
 #[derive(Clone, Debug, Default)]
-struct PendingFaults {
+struct PendingInjectedFaults {
     sync_fails: bool,
     full: bool,
     open_fails: bool,
-    put: Option<PutFault>,
+    put: Option<InjectedPutFault>,
 }
 
 /// What a faulty disk does with a put that it acknowledges.
 #[derive(Clone, Copy, Debug)]
-enum PutFault {
+enum InjectedPutFault {
     Lost,
     Misdirected,
 }
 
 /// A way to corrupt a stored value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ValueCorruption {
+pub enum ValueCorruptionKind {
     /// Bits of the value flip; the engine does not notice.
     Flip,
     /// The value is truncated; the engine does not notice.
@@ -154,7 +154,7 @@ impl MemoryEngine {
                 commit_marker,
                 ..DiskImage::default()
             };
-            opened.quarantined = Some(QuarantinedEngine {
+            opened.quarantined = Some(EngineQuarantineReport {
                 moved_to: "engine.refused-1".into(),
                 reason: "simulated corruption".into(),
             });
@@ -179,7 +179,7 @@ impl MemoryEngine {
             self.image
                 .table(Table::Meta)
                 .get(DATA_LOSS_MARKER_KEY)
-                .map(|reason| LostWrites {
+                .map(|reason| LostWritesReport {
                     reason: String::from_utf8_lossy(reason).into_owned(),
                 });
         opened
@@ -211,12 +211,12 @@ impl MemoryEngine {
 
     /// Makes the disk acknowledge the next put of an object without writing it.
     pub fn lose_next_put(&mut self) {
-        self.faults.put = Some(PutFault::Lost);
+        self.faults.put = Some(InjectedPutFault::Lost);
     }
 
     /// Makes the disk write the next put of an object to a neighbouring key.
     pub fn misdirect_next_put(&mut self) {
-        self.faults.put = Some(PutFault::Misdirected);
+        self.faults.put = Some(InjectedPutFault::Misdirected);
     }
 
     /// Makes the next [`reopen`](Self::reopen) quarantine the engine and start an empty one.
@@ -228,7 +228,7 @@ impl MemoryEngine {
     pub fn corrupt_random_key(
         &mut self,
         rng: &mut impl Rng,
-        kind: ValueCorruption,
+        kind: ValueCorruptionKind,
     ) -> Option<Bytes> {
         let count = self.image.table(Table::Objects).len();
         let nth = random_below(rng, count.max(1));
@@ -243,35 +243,37 @@ impl MemoryEngine {
         rng: &mut impl Rng,
         table: Table,
         key: &Bytes,
-        kind: ValueCorruption,
+        kind: ValueCorruptionKind,
     ) -> bool {
         let Some(value) = self.image.table(table).get(key).cloned() else {
             return false;
         };
         match kind {
-            ValueCorruption::Flip | ValueCorruption::Truncate if value.is_empty() => return false,
-            ValueCorruption::Flip => {
+            ValueCorruptionKind::Flip | ValueCorruptionKind::Truncate if value.is_empty() => {
+                return false;
+            }
+            ValueCorruptionKind::Flip => {
                 let mut bytes = value.to_vec();
                 let at = random_below(rng, value.len());
                 bytes[at] ^= 1 << random_below(rng, 8);
                 self.image.put(table, key.clone(), Bytes::from(bytes));
             }
-            ValueCorruption::Truncate => {
+            ValueCorruptionKind::Truncate => {
                 let len = random_below(rng, value.len());
                 self.image
                     .put(table, key.clone(), Bytes::copy_from_slice(&value[..len]));
             }
-            ValueCorruption::Remove => {
+            ValueCorruptionKind::Remove => {
                 self.image.delete(table, key);
             }
-            ValueCorruption::Misdirect => {
+            ValueCorruptionKind::Misdirect => {
                 let Some(other) = self.image.next_key_wrapping(table, key) else {
                     return false;
                 };
                 let value = self.image.table(table)[&other].clone();
                 self.image.put(table, key.clone(), value);
             }
-            ValueCorruption::Unreadable => {
+            ValueCorruptionKind::Unreadable => {
                 self.image.unreadable.insert((table, key.clone()));
             }
         }
@@ -280,9 +282,10 @@ impl MemoryEngine {
 
     /// Deletes the records in a range of tokens, and records the range as lost in the `Meta` table, as the
     /// real engine does with a corrupt block.
-    pub fn lose_block(&mut self, gap: Gap) {
+    pub fn simulate_lost_token_range(&mut self, gap: Gap) {
         let is_lost = |key: &&Bytes| {
-            gap.overlaps(token_of(key), token_of(key)) && gap.affects_bucket(bucket_of(key))
+            gap.overlaps(token_of_store_key(key), token_of_store_key(key))
+                && gap.affects_bucket(bucket_of_store_key(key))
         };
         let lost = self
             .image
@@ -300,7 +303,7 @@ impl MemoryEngine {
     }
 
     /// Makes all unreadable keys readable again, as at the end of a transient I/O error.
-    pub fn end_read_errors(&mut self) {
+    pub fn clear_injected_read_errors(&mut self) {
         self.image.unreadable.clear();
     }
 
@@ -343,10 +346,10 @@ impl MemoryEngine {
         self.failed_commit = None;
         self.failure = None;
         let open_fails = self.faults.open_fails;
-        self.faults = PendingFaults {
+        self.faults = PendingInjectedFaults {
             open_fails,
             full: self.faults.full,
-            ..PendingFaults::default()
+            ..PendingInjectedFaults::default()
         };
     }
 
@@ -376,8 +379,10 @@ impl MemoryEngine {
             Write::Put { table, key, value } => {
                 let fault = self.faults.put.take_if(|_| *table == Table::Objects);
                 let other = match fault {
-                    Some(PutFault::Lost) => return None,
-                    Some(PutFault::Misdirected) => self.image.next_key_wrapping(*table, key),
+                    Some(InjectedPutFault::Lost) => return None,
+                    Some(InjectedPutFault::Misdirected) => {
+                        self.image.next_key_wrapping(*table, key)
+                    }
                     None => None,
                 };
                 let key = other.unwrap_or_else(|| copy_bytes(key));
@@ -402,7 +407,7 @@ impl MemoryEngine {
             .map_or(Ok(()), |reason| Err(CommitError::Failed(reason)))
     }
 
-    fn fail_sync(&mut self) -> CommitError {
+    fn enter_sync_failed_state(&mut self) -> CommitError {
         let reason = String::from("sync failed: simulated I/O error");
         self.failure = Some(reason.clone());
         CommitError::Failed(reason)
@@ -410,12 +415,12 @@ impl MemoryEngine {
 }
 
 impl Engine for MemoryEngine {
-    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Unreadable> {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, UnreadableError> {
         let value = self.image.table(table).get(key);
         if let Some(value) = value
             && self.image.is_unreadable(table, key)
         {
-            return Err(Unreadable {
+            return Err(UnreadableError {
                 reason: format!("simulated corruption of {} B", value.len()),
             });
         }
@@ -426,7 +431,7 @@ impl Engine for MemoryEngine {
         Ok(value.map(|value| self.image.reassemble_chunks(table, key, value)))
     }
 
-    fn scan(&self, table: Table, bounds: &ScanBounds) -> Result<StoreScanPage, Unreadable> {
+    fn scan(&self, table: Table, bounds: &ScanBounds) -> Result<StoreScanPage, UnreadableError> {
         if bounds.is_empty() || bounds.items_max == 0 {
             return Ok(StoreScanPage::default());
         }
@@ -438,10 +443,10 @@ impl Engine for MemoryEngine {
         let entries = engine::in_scan_order(self.image.table(table).range(range), bounds.reverse);
         let matching = entries
             .filter(|(key, _)| table != Table::Objects || bounds.includes_bucket_of_key(key));
-        engine::read_page(bounds, matching.map(Ok), |(key, value)| {
+        engine::fill_page_with_whole_values(bounds, matching.map(Ok), |(key, value)| {
             if self.image.is_unreadable(table, key) {
                 let reason = "simulated corruption".into();
-                return Err(Unreadable { reason });
+                return Err(UnreadableError { reason });
             }
             Ok(Some((
                 key.clone(),
@@ -457,7 +462,7 @@ impl Engine for MemoryEngine {
         }
         if persist == SyncMode::Now && std::mem::take(&mut self.faults.sync_fails) {
             self.failed_commit = Some(writes.to_vec());
-            return Err(self.fail_sync());
+            return Err(self.enter_sync_failed_state());
         }
         self.apply(writes);
         if persist == SyncMode::Now {
@@ -469,7 +474,7 @@ impl Engine for MemoryEngine {
     fn flush(&mut self) -> Result<(), CommitError> {
         self.check_not_failed()?;
         if self.synced < self.undo.len() && std::mem::take(&mut self.faults.sync_fails) {
-            return Err(self.fail_sync());
+            return Err(self.enter_sync_failed_state());
         }
         self.sync();
         Ok(())
@@ -658,11 +663,11 @@ mod tests {
     #[test]
     fn injected_corruption_affects_reads_until_overwritten() {
         let kinds = [
-            ValueCorruption::Flip,
-            ValueCorruption::Truncate,
-            ValueCorruption::Remove,
-            ValueCorruption::Misdirect,
-            ValueCorruption::Unreadable,
+            ValueCorruptionKind::Flip,
+            ValueCorruptionKind::Truncate,
+            ValueCorruptionKind::Remove,
+            ValueCorruptionKind::Misdirect,
+            ValueCorruptionKind::Unreadable,
         ];
         for kind in kinds {
             let mut engine = with_synced_writes(&[put("a", "1"), put("b", "2")]);
@@ -680,7 +685,8 @@ mod tests {
             );
         }
         assert_eq!(
-            MemoryEngine::new().corrupt_random_key(&mut Pcg64Mcg::new(3), ValueCorruption::Flip),
+            MemoryEngine::new()
+                .corrupt_random_key(&mut Pcg64Mcg::new(3), ValueCorruptionKind::Flip),
             None
         );
     }

@@ -50,7 +50,7 @@ pub(crate) fn open(
 ) -> Result<OpenedEngine, EngineOpenError> {
     let path = directory.engine_path();
     let is_bad_sector = |reason: &str| {
-        error_class::unreadable_file(reason).is_some_and(|name| {
+        error_class::file_named_in_eio_error(reason).is_some_and(|name| {
             matches!(
                 BadSectors::find(directory.path(), &path.join(name)),
                 Ok(Some(_))
@@ -66,7 +66,7 @@ pub(crate) fn open(
         }
     };
     let (sequence, table_error) =
-        inspect_read_only(&path, options, marker_sequence).map_err(open_error)?;
+        probe_last_commit_and_corruption(&path, options, marker_sequence).map_err(open_error)?;
     let rocks = Arc::new(RocksAdapter::new(directory, options, sequence));
     match table_error.map_or_else(|| rocks.reopen(), Err) {
         Ok(()) => {}
@@ -88,7 +88,7 @@ pub(crate) fn open(
 ///
 /// This changes no file. Opening the database for writing deletes the SSTables that the MANIFEST does not
 /// list, which `salvage` needs if the MANIFEST is truncated.
-fn inspect_read_only(
+fn probe_last_commit_and_corruption(
     engine: &Path,
     options: DiskOptions,
     marker_sequence: u64,

@@ -12,13 +12,13 @@ use std::{collections::BTreeMap, convert::Infallible, io, iter, path::Path};
 use bytes::Bytes;
 use quorate_core::storage::{Table, record_chunks};
 
-use self::source::{FileErrors, SalvageSource, SalvagedEntry, files_with_extensions};
+use self::source::{FirstErrorPerFile, SalvageSource, SalvagedEntry, files_with_extensions};
 use crate::disk::key_layout::{engine_key, engine_key_to_store_key};
 
 /// The readable parts of a store.
 pub struct SalvageReader {
     sources: Vec<Box<dyn SalvageSource>>,
-    errors: FileErrors,
+    errors: FirstErrorPerFile,
 }
 
 impl SalvageReader {
@@ -26,7 +26,7 @@ impl SalvageReader {
     /// no engine files, or needs an engine that this build lacks.
     pub fn open(engine: &Path) -> io::Result<Self> {
         let engine = &engine.canonicalize()?;
-        let errors = FileErrors::default();
+        let errors = FirstErrorPerFile::default();
         let sources = if engine.join("keyspaces").exists()
             || !files_with_extensions(engine, &["jnl"])?.is_empty()
         {

@@ -6,11 +6,11 @@ use bytes::Bytes;
 use quorate_core::{
     CursorScope,
     cluster::buckets::Catalogue,
-    cursor_position,
     storage::{
         scan::{ScanOrder, StoreRange},
         secondary_index,
     },
+    unverified_cursor_position,
 };
 use quorate_wire::{
     ErrorCode, FeedRequest, KeysRequest, QueryRange, QueryRequest, Request, Response,
@@ -54,7 +54,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
             let response = cluster.execute(request(kind, cursor));
             cursor = next_cursor(response.clone())
                 .unwrap_or_else(|| panic!("no cursor in {response:?}"));
-            seeds.push([&[kind], &cursor_position(&cursor)[..]].concat());
+            seeds.push([&[kind], &unverified_cursor_position(&cursor)[..]].concat());
         }
     }
     seeds
@@ -67,8 +67,8 @@ fn with_checksum(kind: u8, body: &[u8]) -> Option<Bytes> {
         .unwrap();
     let id = bucket.info.indexes[0].id;
     let terms = StoreRange {
-        start: secondary_index::term_prefix(id, b"a").into(),
-        end: secondary_index::term_prefix(id, b"z").into(),
+        start: secondary_index::exact_term_key_prefix(id, b"a").into(),
+        end: secondary_index::exact_term_key_prefix(id, b"z").into(),
     };
     let scope = match kind {
         FEED => CursorScope::Feed("a"),

@@ -10,7 +10,7 @@ use std::{
 use quorate_core::{
     cluster::buckets::Catalogue,
     effect::{
-        node_io::{ClockReading, Output, RequestId},
+        node_io::{ClockReading, NodeOutput, RequestId},
         observability_event::Event,
     },
     message::{Message, Principal, ReplicaKeyState, Role, TrafficClass},
@@ -102,7 +102,7 @@ impl MemoryCluster {
             request: RequestId(0),
             response: None,
         };
-        let is_ready = |node: &Node| node.view().is_ready() && node.view().is_tree_ready();
+        let is_ready = |node: &Node| node.view().is_ready() && node.view().is_merkle_tree_ready();
         while !cluster.nodes.iter().all(|(node, _)| is_ready(node)) {
             cluster.advance_time(200);
         }
@@ -185,11 +185,11 @@ impl MemoryCluster {
         let (node, store) = &mut self.nodes[from];
         while let Some(output) = node.poll_output() {
             match output {
-                Output::Send {
+                NodeOutput::Send {
                     class: TrafficClass::Data,
                     ..
                 } if self.isolated.is_some() => {}
-                Output::Send { to, message, .. } => {
+                NodeOutput::Send { to, message, .. } => {
                     if let Message::Fetched { reply, .. } = &message
                         && let ReplicaKeyState::Present(record) = &reply.state
                     {
@@ -201,19 +201,19 @@ impl MemoryCluster {
                     self.network
                         .extend(to.map(|to| InFlightMessage { from, to, message }));
                 }
-                Output::Reply { id, response } => {
+                NodeOutput::Reply { id, response } => {
                     assert!(
                         id == self.request && self.response.is_none(),
                         "a request gets two responses"
                     );
                     self.response = Some(response);
                 }
-                Output::Store(command) => {
+                NodeOutput::Store(command) => {
                     for completion in store.execute([command]) {
-                        node.handle_completion(moment(self.elapsed_ms), completion);
+                        node.handle_store_completion(moment(self.elapsed_ms), completion);
                     }
                 }
-                Output::Event(Event::UnreadableConfig { .. }) => self.stopped[from] = true,
+                NodeOutput::Event(Event::UnreadableConfig { .. }) => self.stopped[from] = true,
                 _ => {}
             }
         }

@@ -1,7 +1,7 @@
 //! JSON documents and merge patches. An input is a document, a zero byte, and a patch.
 
 use bytes::Bytes;
-use quorate_core::model::json::{count_fields, merge_patch, parse, parse_with_limit, render};
+use quorate_core::model::json::{count_fields, merge_patch, parse, parse_with_field_limit, render};
 
 /// Checks that a patched document round-trips through JSON, and that the patch is idempotent.
 pub(crate) fn run(input: &[u8]) -> Option<()> {
@@ -13,7 +13,7 @@ pub(crate) fn run(input: &[u8]) -> Option<()> {
     merge_patch(&mut document, &patch);
     let text = render(&document);
     assert!(text.len() < input.len());
-    let mut again = parse_with_limit(&text, count_fields(&document)).unwrap();
+    let mut again = parse_with_field_limit(&text, count_fields(&document)).unwrap();
     assert_eq!(again, document);
     merge_patch(&mut again, &patch);
     assert_eq!(again, document);

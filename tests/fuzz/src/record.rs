@@ -44,7 +44,7 @@ pub(crate) fn run(input: &[u8]) -> Option<()> {
         assert_eq!(format::encode(&KEY, &record), bytes);
         let same = record.version_set.clone();
         let _ = (
-            same.context_at(NOW_MS),
+            same.context_at_time(NOW_MS),
             same.without_values(),
             same.with_pruned_vector(),
         );

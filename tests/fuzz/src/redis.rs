@@ -5,9 +5,9 @@ use std::{fs, io::BufReader, sync::Arc};
 use bytes::{Bytes, BytesMut};
 use quorate_harness::workspace;
 use quorate_redis::{
-    Env,
+    CommandEnv,
     command::{COMMANDS, lookup_and_check_arity},
-    rdb::{ImportTarget, SnapshotEntry, SnapshotReader},
+    rdb::{RdbImportSettings, SnapshotEntry, SnapshotReader},
     resp::{Argv, Encoder, Parser, Reply},
     script::{Script, ScriptCall},
     value::{KeyState, Value},
@@ -66,7 +66,7 @@ pub(crate) fn lua(input: &[u8]) -> Option<()> {
 /// verified last, so it needs no fixing up.
 pub(crate) fn rdb(input: &[u8]) -> Option<()> {
     let [plain, sorted] = [false, true].map(|is_sorted| {
-        let target = ImportTarget {
+        let target = RdbImportSettings {
             database: 0,
             is_sorted,
             is_document: false,
@@ -88,11 +88,11 @@ pub(crate) fn rdb_seeds() -> Vec<Vec<u8>> {
         .collect()
 }
 
-fn convert(snapshot: &[u8], target: ImportTarget) -> Option<()> {
+fn convert(snapshot: &[u8], target: RdbImportSettings) -> Option<()> {
     let mut reader = SnapshotReader::new(BufReader::with_capacity(61, snapshot)).ok()?;
     while let Some(entry) = reader.next_entry().ok()? {
         if let SnapshotEntry::Key(key) = entry {
-            let converted = target.convert_key(&mut reader, &key, |record| {
+            let converted = target.key_to_records(&mut reader, &key, |record| {
                 assert!(record.value.len() <= target.value_bytes_max);
                 assert!(Value::decode(&record.value).is_some());
             });
@@ -119,8 +119,8 @@ fn parse(input: &[u8], chunk_bytes: usize) -> (Vec<Argv>, Option<String>) {
     (commands, None)
 }
 
-fn env() -> Env {
-    let mut env = Env::new(1);
+fn env() -> CommandEnv {
+    let mut env = CommandEnv::new(1);
     env.time_ms = Some(NOW_MS);
     env
 }

@@ -10,7 +10,7 @@ use quorate_core::{
 };
 use quorate_wire::{
     ExplainRequest, GetReply, GetRequest, Mode, Request, Response, UpdateKind, WriteRequest,
-    value_version::POINTER_BYTES_MAX,
+    value_version::CONFLICT_JSON_POINTER_BYTES_MAX,
 };
 
 use crate::{
@@ -69,7 +69,7 @@ impl SizeCheck {
         let response = self.cluster.execute(request);
         let mut frame = BytesMut::new();
         response.append_to(&mut frame, 1).unwrap();
-        let bytes_max = 2 * self.written_bytes + POINTER_BYTES_MAX;
+        let bytes_max = 2 * self.written_bytes + CONFLICT_JSON_POINTER_BYTES_MAX;
         assert!(
             frame.len() <= bytes_max,
             "a response has {} bytes",

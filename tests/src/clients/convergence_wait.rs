@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use quorate_wire::{ConvergenceWait, MaintenanceReply, MaintenanceRequest, Response};
+use quorate_wire::{ConvergenceTracker, MaintenanceReply, MaintenanceRequest, Response};
 
 use crate::{
     clients::{
@@ -23,7 +23,7 @@ const POLL_INTERVAL: u64 = 250_000_000;
 #[derive(Debug)]
 pub struct ConvergenceClient {
     rng: Rng,
-    wait: ConvergenceWait,
+    wait: ConvergenceTracker,
     /// When the wait sent its first request.
     began: Option<u64>,
     /// The writes that were acknowledged before this time are checked already.
@@ -38,7 +38,7 @@ impl ConvergenceClient {
     pub(crate) fn new(seed: u64) -> Self {
         Self {
             rng: Rng::new(seed, 0xc04e),
-            wait: ConvergenceWait::default(),
+            wait: ConvergenceTracker::default(),
             began: None,
             checked_until: 0,
             in_flight: None,
@@ -65,7 +65,7 @@ impl World {
         client.began.get_or_insert(self.now);
         let request = MaintenanceRequest::Repair {
             bucket: None,
-            start: client.wait.needs_repair(),
+            start: client.wait.should_start_repair(),
         };
         let node = client.rng.index(self.processes.len());
         self.convergence.in_flight = Some((
@@ -87,7 +87,7 @@ impl World {
             && client.wait.has_converged(report, sent, received)
             && let Some(began) = client.began.take()
         {
-            client.wait = ConvergenceWait::default();
+            client.wait = ConvergenceTracker::default();
             client.completed_waits += 1;
             // Skip the check during a ring change: waiting for new owners is the job of `ring wait`.
             if self.rings.is_stable() && self.rings.newest().epoch.get() == report.epoch {

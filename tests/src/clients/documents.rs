@@ -486,7 +486,7 @@ impl World {
             return;
         };
         let stored = if bucket.is_sorted_bucket() {
-            record_name::encode_item(&key, &sort)
+            record_name::encode_key_and_sort(&key, &sort)
         } else {
             key
         };

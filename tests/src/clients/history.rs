@@ -11,7 +11,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_core::model::versions::{Dot, HlcTimestamp, RECENT_MIN, SEEN_OPS_MAX};
+use quorate_core::model::versions::{Dot, HlcTimestamp, RETAINED_OP_IDS_MIN, SEEN_OPS_MAX};
 use quorate_wire::{Condition, TermKind};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -281,7 +281,7 @@ impl History {
         let has_jumped = |ms| ms + RETRY_WINDOW / 1_000_000 < self.cluster_ms;
         let old = op.started + RETRY_WINDOW < now || op.cluster_ms.is_some_and(has_jumped);
         let purged = op.started < self.purged_at[index_of(op.key)];
-        op.dots.len() > 1 && (purged || (since > RECENT_MIN && old))
+        op.dots.len() > 1 && (purged || (since > RETAINED_OP_IDS_MIN && old))
     }
 
     /// Returns the operation with this operation id, if the workload issued the id.

@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use bytes::Bytes;
-use quorate_core::cursor_position;
+use quorate_core::unverified_cursor_position;
 use quorate_wire::{KeyItem, KeysReply, KeysRequest, Request};
 
 use crate::{
@@ -66,7 +66,7 @@ impl World {
             let is_within = page
                 .cursor
                 .as_ref()
-                .is_none_or(|end| cursor <= cursor_position(end))
+                .is_none_or(|end| cursor <= unverified_cursor_position(end))
                 && last_token.is_none_or(|last| record.token <= last);
             match page.items.iter().find(|item| item.name() == name) {
                 Some(_) if !is_within => listing::key_beyond_page_end(read, self.now)?,

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use quorate_redis::{
-    Env,
+    CommandEnv,
     command::{KeyCommand, lookup_and_check_arity},
-    key_queue::{KeyQueue, Replies, Submission, TIMEOUT_MS},
+    key_queue::{AtomicCommandGroup, CommandReplies, KeyQueue, NODE_REQUEST_TIMEOUT_MS},
     resp::{Argv, Reply},
 };
 use quorate_wire::{Mode, Name, OpIdAllocator, Request, Response};
@@ -29,7 +29,7 @@ const WAIT_MAX: u64 = 6_000_000_000;
 #[derive(Debug)]
 pub struct RedisQueues {
     queues: BTreeMap<(usize, usize), KeyQueue<StrongOpId>>,
-    env: Env,
+    env: CommandEnv,
     writers: OpIdAllocator,
     /// The operation id of the write that each queue waits for.
     pending_op_ids: BTreeMap<(usize, usize), u128>,
@@ -42,7 +42,7 @@ impl RedisQueues {
     pub fn new(seed: u64) -> Self {
         Self {
             queues: BTreeMap::new(),
-            env: Env::new(seed),
+            env: CommandEnv::new(seed),
             writers: OpIdAllocator::default(),
             pending_op_ids: BTreeMap::new(),
             // Serial numbers of Redis requests start at 2^63, so they never collide with those of other
@@ -138,7 +138,7 @@ impl World {
         if self.processes[node].machine.is_none() {
             return self.end_redis_op(waiter, None, true);
         }
-        let job = Submission {
+        let job = AtomicCommandGroup {
             waiter,
             steps: vec![key_command(&action)],
             watched_version: None,
@@ -207,14 +207,14 @@ impl World {
             serial: self.redis_queues.serial,
             client: self.options.workload.clients,
             target: node,
-            timeout: u64::from(TIMEOUT_MS) * 1_000_000,
+            timeout: u64::from(NODE_REQUEST_TIMEOUT_MS) * 1_000_000,
             call: Call::RedisQueue(key, self.processes[node].boot_count),
             request,
         };
         self.handle_input(node, Input::Request(Box::new(attempt)));
     }
 
-    fn command_done(&mut self, waiter: StrongOpId, results: Replies) {
+    fn command_done(&mut self, waiter: StrongOpId, results: CommandReplies) {
         let Some(action) = self.strong.action(waiter) else {
             return;
         };

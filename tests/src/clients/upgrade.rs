@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use quorate_core::{
-    effect::{node_io::Output, observability_event::Event as NodeEvent},
+    effect::{node_io::NodeOutput, observability_event::Event as NodeEvent},
     message::{Message, RpcId, ring_change::RingMessage},
     node::Node,
     storage::{Command, Table, cluster_state::META_VERSION_KEY},
@@ -131,14 +131,14 @@ impl World {
         &mut self,
         node: usize,
         machine: &Node,
-        mut output: Output,
-    ) -> Option<Output> {
+        mut output: NodeOutput,
+    ) -> Option<NodeOutput> {
         if self.is_finalized() {
             return Some(output);
         }
         let mut is_understood = true;
         let verdict = match &mut output {
-            Output::Send {
+            NodeOutput::Send {
                 message: Message::StatusReport { status, .. },
                 ..
             } => {
@@ -149,7 +149,7 @@ impl World {
                 }
                 Ok(())
             }
-            Output::Send {
+            NodeOutput::Send {
                 to,
                 message:
                     Message::Ring {
@@ -163,10 +163,10 @@ impl World {
                     .is_some_and(|to| !self.upgrade.old_nodes.contains(&to));
                 self.check_version_raise(node, *to, *id)
             }
-            Output::Send { message, .. } => {
+            NodeOutput::Send { message, .. } => {
                 self.check_upgrade_message(node, machine.view().config(), message)
             }
-            Output::Store(Command::Write { writes, .. }) => {
+            NodeOutput::Store(Command::Write { writes, .. }) => {
                 // A sole member sends its proposal only to itself.
                 let is_sole = machine.view().config().voters.len() == 1;
                 let has_begun = is_sole || !self.upgrade.raise_requests.is_empty();
@@ -174,20 +174,20 @@ impl World {
                     .iter()
                     .try_for_each(|write| upgrade_formats::check_write(write, has_begun))
             }
-            Output::Event(NodeEvent::RingChanged { .. }) => {
+            NodeOutput::Event(NodeEvent::RingChanged { .. }) => {
                 upgrade_formats::check_definitions(machine)
             }
-            Output::Reply {
+            NodeOutput::Reply {
                 response: Response::Maintenance(MaintenanceReply::Finalize(_)),
                 ..
             } if machine.view().config().version < ClusterVersion::NEWEST => {
                 Err("reports an upgrade as finalized that is not".to_owned())
             }
-            Output::Store(_)
-            | Output::Event(_)
-            | Output::Reply { .. }
-            | Output::Connect(_)
-            | Output::Disconnect(_) => Ok(()),
+            NodeOutput::Store(_)
+            | NodeOutput::Event(_)
+            | NodeOutput::Reply { .. }
+            | NodeOutput::Connect(_)
+            | NodeOutput::Disconnect(_) => Ok(()),
         };
         let name = &self.processes[node].name;
         let result = verdict.map_err(|problem| {

@@ -560,7 +560,7 @@ impl Workload {
         if !self.is_sorted {
             return Name::from_key(stored.clone());
         }
-        let (key, sort) = record_name::split_item(stored);
+        let (key, sort) = record_name::split_key_and_sort(stored);
         Name { key, sort }
     }
 

@@ -10,7 +10,7 @@ use quorate_core::{
     storage::{BucketId, RecordKey, Table, format, lost_range::Gap},
 };
 use quorate_ring::{ClusterConfig, NodeId, Phase};
-use quorate_store::memory::ValueCorruption;
+use quorate_store::memory::ValueCorruptionKind;
 
 use crate::{
     faults::nemesis::{Corruption, Fault},
@@ -70,9 +70,9 @@ impl World {
         {
             // The real engine drops the hints of a corrupt block, and opens no gap for them.
             let rot = *self.nemesis.disk_rng.pick(&[
-                ValueCorruption::Flip,
-                ValueCorruption::Truncate,
-                ValueCorruption::Remove,
+                ValueCorruptionKind::Flip,
+                ValueCorruptionKind::Truncate,
+                ValueCorruptionKind::Remove,
             ]);
             self.processes[node].disk.corrupt_hint(&hint, rot);
             let name = &self.processes[node].name;

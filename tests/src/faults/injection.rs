@@ -13,10 +13,10 @@ use quorate_core::storage::{
         },
     },
     lost_range::Gap,
-    scan::{bucket_of, token_of},
+    scan::{bucket_of_store_key, token_of_store_key},
 };
-use quorate_ring::{Member, NodeUuid, Phase, Voter};
-use quorate_store::memory::{DiskImage, ValueCorruption};
+use quorate_ring::{ConfigVoter, Member, NodeUuid, Phase};
+use quorate_store::memory::{DiskImage, ValueCorruptionKind};
 
 use crate::{
     clients::{history::index_of, workload::CallOutcome},
@@ -376,7 +376,7 @@ impl World {
     /// unnoticed.
     fn may_lose_directory(&self) -> bool {
         let newest = self.rings.newest();
-        let named = |voter: &Voter| voter.uuid != NodeUuid::ANY;
+        let named = |voter: &ConfigVoter| voter.uuid != NodeUuid::ANY;
         self.has_multiple_owners() && newest.voters.iter().all(named)
     }
 
@@ -597,7 +597,7 @@ impl World {
     /// Flips a bit in a node's record of a key, which leaves the key listable; false if there is none.
     pub fn flip_bit(&mut self, node: usize, key: u32) -> bool {
         self.corrupt_with(node, key, |disk, stored| {
-            disk.corrupt_as(stored, ValueCorruption::Flip)
+            disk.corrupt_as(stored, ValueCorruptionKind::Flip)
         })
     }
 
@@ -633,12 +633,12 @@ impl World {
     /// Destroys the disk block that holds a node's record of this key, and the rest of its collection.
     pub fn lose_block(&mut self, node: usize, key: u32) {
         let stored = &self.layout.store_keys[index_of(key)];
-        let token = token_of(stored);
+        let token = token_of_store_key(stored);
         let gap = Gap {
             first: token,
             last: token,
             // A lost block of chunks affects all buckets, so half of the gaps name no bucket.
-            bucket: key.is_multiple_of(2).then(|| bucket_of(stored)),
+            bucket: key.is_multiple_of(2).then(|| bucket_of_store_key(stored)),
         };
         self.lose_range(node, gap);
     }
@@ -651,7 +651,7 @@ impl World {
         let process = &mut self.processes[node];
         process.disk.lose_block(gap);
         if let Some(machine) = &mut process.machine {
-            machine.handle_lost_ranges(process.disk.gaps());
+            machine.handle_lost_token_ranges(process.disk.gaps());
         }
         self.record_gap(node, gap, stored);
     }

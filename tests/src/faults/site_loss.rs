@@ -47,7 +47,7 @@ impl World {
                     return true;
                 }
                 if bucket.mode == Mode::Strong {
-                    let all = || ring.site_owners(Partition(0), bucket.placement());
+                    let all = || ring.partition_owners_by_site(Partition(0), bucket.placement());
                     let count = all().map(|owners| owners.nodes.len()).sum();
                     return all().all(|owners| {
                         owners.site != SITES[site] || 2 * owners.nodes.len() <= count
@@ -112,11 +112,11 @@ impl World {
                 // above.
                 let name = rule.name.clone();
                 let counts = left.join(",").parse::<SiteCounts>().ok()?;
-                let text = Change::Placement(name.clone(), counts.clone()).describe();
+                let text = Change::Placement(name.clone(), counts.clone()).to_cli_arguments();
                 Some((text, StagedChange::Placement { name, counts }))
             });
         let removals = self.dead_members().into_iter().map(|node| {
-            let text = Change::Remove(node.clone()).describe();
+            let text = Change::Remove(node.clone()).to_cli_arguments();
             (text, StagedChange::Remove { node })
         });
         placements.chain(removals).collect()

@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use quorate_core::model::versions::{
-    ApplyOutcome, Context, DotAllocator, HlcTimestamp, MergeOutcome, NewActorRule, OpId,
-    RetryStatus, VersionSet, VersionVector, VersionWrite, apply_client_write,
+    ClientPutOrDelete, ClientWriteOutcome, Context, DotAllocator, HlcTimestamp, MergeOutcome,
+    NewActorReason, OpId, RetryStatus, VersionSet, VersionVector, apply_client_write,
     apply_write_with_actor_rule, merge_remote_state, merge_with_actor_rule, new_actor_rules,
 };
 use quorate_ring::NodeUuid;
@@ -295,7 +295,7 @@ impl ModelState {
                 let rule = new_epoch_rule(params, at, node, vector, &request.context.vector);
                 apply_write_with_actor_rule(rule, local, &mut dot_allocator(at, node), request)
             };
-            let ApplyOutcome::NewVersion {
+            let ClientWriteOutcome::NewVersion {
                 version_set, rule, ..
             } = outcome
             else {
@@ -341,7 +341,7 @@ impl ModelState {
                 .version_set(sent)
                 .expect("only states are sent")
                 .clone();
-            let outcome = if params.rules_off.contains(&NewActorRule::ReceivedOwnDot) {
+            let outcome = if params.rules_off.contains(&NewActorReason::ReceivedOwnDot) {
                 merge_with_actor_rule(None, local, incoming, &mut dot_allocator(at, node))
             } else {
                 merge_remote_state(local, incoming, &mut dot_allocator(at, node))
@@ -436,14 +436,14 @@ fn dot_allocator(at: usize, node: ModelNode) -> DotAllocator {
     let mut dot_allocator = DotAllocator::new(uuid(at), node.boot_epoch.into(), u64::MAX);
     for _ in node.boot_epoch..node.next_epoch {
         dot_allocator
-            .allocate_epoch()
+            .allocate_actor_epoch()
             .expect("the lease has no end here");
     }
     dot_allocator
 }
 
-fn request(write: usize, context: Context) -> VersionWrite {
-    VersionWrite {
+fn request(write: usize, context: Context) -> ClientPutOrDelete {
+    ClientPutOrDelete {
         op: OpId {
             principal: 0,
             id: write as u128,
@@ -468,21 +468,21 @@ fn new_epoch_rule(
     node: ModelNode,
     local: Option<&VersionVector>,
     context: &VersionVector,
-) -> Option<NewActorRule> {
+) -> Option<NewActorReason> {
     let on = |rule| !params.rules_off.contains(&rule);
     let Some(vector) = local else {
-        return (on(NewActorRule::Absent) && new_actor_rules::has_no_local_state(local))
-            .then_some(NewActorRule::Absent);
+        return (on(NewActorReason::Absent) && new_actor_rules::has_no_local_state(local))
+            .then_some(NewActorReason::Absent);
     };
     let ours = vector.newest_entry_of_node(uuid(at));
-    if on(NewActorRule::Restart)
+    if on(NewActorReason::Restart)
         && new_actor_rules::actor_predates_restart(ours, node.boot_epoch.into())
     {
-        Some(NewActorRule::Restart)
-    } else if on(NewActorRule::LostWrites)
+        Some(NewActorReason::Restart)
+    } else if on(NewActorReason::LostWrites)
         && new_actor_rules::lost_own_writes(ours, context.newest_entry_of_node(uuid(at)))
     {
-        Some(NewActorRule::LostWrites)
+        Some(NewActorReason::LostWrites)
     } else {
         None
     }

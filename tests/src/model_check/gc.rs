@@ -20,8 +20,8 @@ use std::{
 };
 
 use quorate_core::model::versions::{
-    ApplyOutcome, DotAllocator, OpId, RetryStatus, VersionSet, VersionWrite, apply_client_write,
-    merge_remote_state,
+    ClientPutOrDelete, ClientWriteOutcome, DotAllocator, OpId, RetryStatus, VersionSet,
+    apply_client_write, merge_remote_state,
 };
 use quorate_ring::NodeUuid;
 use xxhash_rust::xxh3::Xxh3Default;
@@ -421,7 +421,7 @@ impl GcSearch {
         let result = self.pool.memoize([store, 0], call, |pool| {
             let local = pool.version_set(store);
             let context = local.filter(|_| !value).map(VersionSet::context);
-            let write = VersionWrite {
+            let write = ClientPutOrDelete {
                 op: OpId {
                     principal: 1,
                     id: u128::from(at),
@@ -437,7 +437,7 @@ impl GcSearch {
                 now_ms: 0,
                 content_type: None,
             };
-            let ApplyOutcome::NewVersion {
+            let ClientWriteOutcome::NewVersion {
                 version_set, rule, ..
             } = apply_client_write(local, &mut dot_allocator(node, epochs), write)
             else {
@@ -485,7 +485,9 @@ impl GcState {
 fn dot_allocator(node: u8, used: u8) -> DotAllocator {
     let mut dot_allocator = DotAllocator::new(NodeUuid::new(1 + u128::from(node)), 1, 100);
     for _ in 0..used {
-        dot_allocator.allocate_epoch().expect("a hundred epochs");
+        dot_allocator
+            .allocate_actor_epoch()
+            .expect("a hundred epochs");
     }
     dot_allocator
 }

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use quorate_core::model::versions::NewActorRule;
+use quorate_core::model::versions::NewActorReason;
 
 /// Which last-write-wins timestamp a version gets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -101,11 +101,11 @@ impl FaultFamily {
     /// Returns the combination of faults under which a write is lost if this rule for unique dots is left
     /// out.
     #[must_use]
-    pub const fn requiring_rule(rule: NewActorRule) -> Self {
+    pub const fn requiring_rule(rule: NewActorReason) -> Self {
         match rule {
-            NewActorRule::Restart => Self::POWER_CUT,
-            NewActorRule::Absent => Self::HAND_OFF,
-            NewActorRule::LostWrites | NewActorRule::ReceivedOwnDot => Self::LOSS,
+            NewActorReason::Restart => Self::POWER_CUT,
+            NewActorReason::Absent => Self::HAND_OFF,
+            NewActorReason::LostWrites | NewActorReason::ReceivedOwnDot => Self::LOSS,
         }
     }
 }
@@ -114,7 +114,7 @@ impl FaultFamily {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SearchParams<'a> {
     pub(super) faults: FaultFamily,
-    pub(super) rules_off: &'a [NewActorRule],
+    pub(super) rules_off: &'a [NewActorReason],
 }
 
 /// One step of a history. Nodes 0 to 2 are primaries, 3 is the fallback.

@@ -233,7 +233,7 @@ impl World {
             if corruption.has_stale_tree
                 && open.is_empty()
                 && !corruption.affects_record(now, |_| true)
-                && machine.view().is_tree_ready()
+                && machine.view().is_merkle_tree_ready()
                 && merkle::check_against_store(process, now).is_ok()
                 && merkle::check_stored_tree(process, now).is_ok()
             {

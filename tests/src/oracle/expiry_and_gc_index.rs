@@ -5,7 +5,7 @@
 
 use quorate_core::storage::{
     RecordKey, Table,
-    expiry_gc_schedule::{DueWork, DueWorkKind},
+    expiry_gc_schedule::{ScheduledTask, ScheduledTaskKind},
     format,
 };
 
@@ -23,7 +23,7 @@ impl World {
         }
     }
 
-    fn missing_due_row(&self, node: usize) -> Option<(DueWork, RecordKey)> {
+    fn missing_due_row(&self, node: usize) -> Option<(ScheduledTask, RecordKey)> {
         let disk = &self.processes[node].disk;
         disk.readable(Table::Objects)
             .iter()
@@ -32,21 +32,22 @@ impl World {
                 let state = format::decode(&key, bytes).ok()?.version_set;
                 let expiry = state
                     .expires_at_ms()
-                    .map(|ms| (DueWorkKind::Expiry, ms.div_ceil(1_000)));
+                    .map(|ms| (ScheduledTaskKind::Expiry, ms.div_ceil(1_000)));
                 let garbage = if state.is_all_tombstones() {
-                    Some((DueWorkKind::Tombstone, state.modified_at_ms() / 1_000))
+                    Some((ScheduledTaskKind::Tombstone, state.modified_at_ms() / 1_000))
                 } else {
                     let is_long =
                         self.options.limits.prunable_actors_min <= state.prunable_actors().len();
-                    is_long.then_some((DueWorkKind::Compaction, 0))
+                    is_long.then_some((ScheduledTaskKind::Compaction, 0))
                 };
-                let mut tasks = expiry
-                    .into_iter()
-                    .chain(garbage)
-                    .map(|(kind, second)| DueWork {
-                        kind,
-                        unix_second: second,
-                    });
+                let mut tasks =
+                    expiry
+                        .into_iter()
+                        .chain(garbage)
+                        .map(|(kind, second)| ScheduledTask {
+                            kind,
+                            unix_second: second,
+                        });
                 let missing = tasks
                     .find(|task| disk.synced(Table::DueWork, &task.row_key(&key)).is_none())?;
                 (!self.exempts_entry(GUARANTEE, node, |corrupt| *corrupt == key))

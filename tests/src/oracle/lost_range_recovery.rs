@@ -54,7 +54,7 @@ impl ReplicaLocator {
     pub(crate) fn new(config: &Arc<ClusterConfig>) -> Self {
         Self {
             config: Arc::clone(config),
-            catalogue: Catalogue::from_config(config, config.ring.replicas_limit())
+            catalogue: Catalogue::from_config(config, config.ring.configured_replicas_max())
                 .expect("nodes adopt only valid catalogues"),
             read_ring: config.ring_for_reads(),
             other_ring: config.write_only_ring(),

@@ -17,7 +17,7 @@ pub fn disagreement<'a>(processes: impl IntoIterator<Item = &'a Process>) -> Opt
         let Some(node) = process
             .machine
             .as_ref()
-            .filter(|node| node.view().is_tree_ready())
+            .filter(|node| node.view().is_merkle_tree_ready())
         else {
             return Some(format!("{}: its tree is not ready", process.name));
         };
@@ -73,7 +73,7 @@ pub fn check_stored_tree(process: &Process, at: u64) -> CheckResult {
     };
     let differs = node
         .view()
-        .audit_stored_tree(&objects, process.disk.trees());
+        .audit_stored_merkle_tree(&objects, process.disk.trees());
     differs.map_or(Ok(()), |detail| {
         let detail = format!("{}, at its start: {detail}", process.name);
         Err(Violation::new(GUARANTEE, at, detail))

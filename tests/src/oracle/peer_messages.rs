@@ -188,7 +188,7 @@ impl World {
         else {
             return;
         };
-        if epoch < config.epoch && !config.accepts_epoch(epoch, Token::new(token)) {
+        if epoch < config.epoch && !config.accepts_request_epoch(epoch, Token::new(token)) {
             return;
         }
         // A node that lost its data directory must reject records that were read before the loss.

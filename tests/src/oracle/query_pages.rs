@@ -140,7 +140,12 @@ impl World {
             return Err(Violation::new(GUARANTEE, self.now, detail));
         };
         let is_full = seen.items.len() == request.limit as usize
-            || seen.items.iter().map(QueryItem::bytes).sum::<usize>() >= PAGE_BYTES;
+            || seen
+                .items
+                .iter()
+                .map(QueryItem::estimated_size)
+                .sum::<usize>()
+                >= PAGE_BYTES;
         let last = seen.items.last().filter(|_| is_full);
         for read in query.reads.iter() {
             let name = self.workload.name(read.key);

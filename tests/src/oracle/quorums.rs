@@ -20,7 +20,7 @@ use quorate_core::{
     message::{Message, ReplicaKeyState, RpcId, hint::HintMessage},
     node::Node,
 };
-use quorate_ring::{ClusterConfig, NodeId, Phase, Ring, RingEpoch, SiteOwners, Token};
+use quorate_ring::{ClusterConfig, KeyOwnersInSite, NodeId, Phase, Ring, RingEpoch, Token};
 use quorate_wire::{Condition, GetReply, Mode, Request, Response, Sites, WriteReply, WriteRequest};
 
 use super::{CheckResult, Violation, exempt_if};
@@ -61,7 +61,7 @@ struct RequestedQuorum {
 /// The replicas of a key in one site and ring, and how many of them a request needs.
 #[derive(Debug)]
 struct ReplicaGroup<'a> {
-    owners: SiteOwners<'a>,
+    owners: KeyOwnersInSite<'a>,
     total: usize,
     primaries: usize,
 }
@@ -154,7 +154,7 @@ impl RequestedQuorum {
         } else {
             (info.r, info.pr)
         };
-        let group = |owners: SiteOwners<'a>| {
+        let group = |owners: KeyOwnersInSite<'a>| {
             let needed = |requested: Option<u8>, setting: u8| {
                 let inherited = if owners.replicas == info.n {
                     setting
@@ -175,7 +175,7 @@ impl RequestedQuorum {
                 primaries,
             }
         };
-        ring.site_owners(partition, info.placement())
+        ring.partition_owners_by_site(partition, info.placement())
             .filter(|owners| self.needs_all_sites || Some(*owners) == serving)
             .map(group)
             .collect()

@@ -190,7 +190,7 @@ fn check_partition_owners(config: &ClusterConfig, at: u64) -> CheckResult {
     let in_site = |site| {
         ring.members_in_site(site)
             .count()
-            .min(ring.replicas_limit().into())
+            .min(ring.configured_replicas_max().into())
     };
     let want: usize = ring.sites().map(in_site).sum();
     for partition in (0..ring.partitions().count()).map(Partition) {

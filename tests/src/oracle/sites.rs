@@ -66,8 +66,10 @@ pub(super) fn bucket_of(table: Table, key: &Bytes) -> Option<BucketId> {
         Table::Objects => RecordKey::parse(key).map(|key| key.bucket),
         Table::Hints => RecordKey::parse_hint_store_key(key).map(|(_, key)| key.bucket),
         Table::Index => secondary_index::record_key_of_entry(key).map(|key| key.bucket),
-        Table::DueWork => quorate_core::storage::expiry_gc_schedule::DueWork::parse_row_key(key)
-            .map(|(_, key)| key.bucket),
+        Table::DueWork => {
+            quorate_core::storage::expiry_gc_schedule::ScheduledTask::parse_row_key(key)
+                .map(|(_, key)| key.bucket)
+        }
         Table::Feed => LogPosition::parse(key).map(|(bucket, _)| bucket),
         // Chunks are written and deleted with their records.
         Table::Meta | Table::Trees | Table::Chunks => None,
@@ -250,7 +252,7 @@ impl World {
         let is_required =
             |owners: &_| self.sites_of(node, attempt) == u8::MAX || Some(*owners) == serving;
         for owners in ring
-            .site_owners(Partition(0), placement)
+            .partition_owners_by_site(Partition(0), placement)
             .filter(is_required)
         {
             let nodes = self.layout.names.iter().enumerate();

@@ -87,7 +87,11 @@ impl World {
         let record = QuarantineKey::parse(id)
             .filter(|it| it.key.bucket == self.layout.bucket)
             .and_then(|it| {
-                format::decode(&it.key, &stale_record_quarantine::decode_value(&bytes)?.1).ok()
+                format::decode(
+                    &it.key,
+                    &stale_record_quarantine::decode_reason_and_record(&bytes)?.1,
+                )
+                .ok()
             });
         record.is_none_or(|record| {
             record.version_set.siblings().all(|(_, sibling)| {

@@ -177,7 +177,7 @@ impl World {
             // Corrupt at most one key per Merkle leaf. Once a leaf's records cannot be listed, the scrub
             // cannot find further corruption in it.
             let token = self.layout.record_keys[index_of(key)].token;
-            if !repairable || !struck.insert(Depth::MIN.leaf_of(token)) {
+            if !repairable || !struck.insert(Depth::MIN.leaf_of_token(token)) {
                 continue;
             }
             for node in nodes {

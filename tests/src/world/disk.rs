@@ -18,7 +18,7 @@ use quorate_core::storage::{
 };
 use quorate_store::{
     CommitWorker, Durability, Engine, MemoryEngine, OpenReport, ScanBounds, SyncMode,
-    memory::{DiskImage, ValueCorruption},
+    memory::{DiskImage, ValueCorruptionKind},
 };
 use rand::SeedableRng;
 use rand_pcg::Pcg64Mcg;
@@ -102,7 +102,7 @@ impl Disk {
             && self.synced(Table::Meta, META_IN_PROGRESS_KEY).is_some()
         {
             // The quarantine is blocked on this failed scan, and no write can repair the record meanwhile.
-            self.worker.engine_mut().end_read_errors();
+            self.worker.engine_mut().clear_injected_read_errors();
         }
         completions
     }
@@ -392,9 +392,9 @@ impl Disk {
             return true;
         }
         let rot = *self.rng.pick(&[
-            ValueCorruption::Flip,
-            ValueCorruption::Truncate,
-            ValueCorruption::Unreadable,
+            ValueCorruptionKind::Flip,
+            ValueCorruptionKind::Truncate,
+            ValueCorruptionKind::Unreadable,
         ]);
         self.corrupt_as(key, rot)
     }
@@ -404,18 +404,18 @@ impl Disk {
     pub fn corrupt_scannable(&mut self, key: &Bytes) -> bool {
         let rot = *self
             .rng
-            .pick(&[ValueCorruption::Flip, ValueCorruption::Truncate]);
+            .pick(&[ValueCorruptionKind::Flip, ValueCorruptionKind::Truncate]);
         self.rng.chance(500_000) && self.corrupt_chunk(key) || self.corrupt_as(key, rot)
     }
 
     /// Applies the corruption `rot` to one stored record. Returns false if it does not exist.
-    pub fn corrupt_as(&mut self, key: &Bytes, rot: ValueCorruption) -> bool {
+    pub fn corrupt_as(&mut self, key: &Bytes, rot: ValueCorruptionKind) -> bool {
         let engine = self.worker.engine_mut();
         engine.corrupt_key(&mut self.engine_rng, Table::Objects, key, rot)
     }
 
     /// Applies the corruption `rot` to one hint.
-    pub fn corrupt_hint(&mut self, key: &Bytes, rot: ValueCorruption) {
+    pub fn corrupt_hint(&mut self, key: &Bytes, rot: ValueCorruptionKind) {
         let engine = self.worker.engine_mut();
         engine.corrupt_key(&mut self.engine_rng, Table::Hints, key, rot);
     }
@@ -424,9 +424,9 @@ impl Disk {
     pub fn corrupt_chunk(&mut self, key: &Bytes) -> bool {
         let record = self.synced(Table::Objects, key).unwrap_or_default();
         let rot = *self.rng.pick(&[
-            ValueCorruption::Flip,
-            ValueCorruption::Remove,
-            ValueCorruption::Unreadable,
+            ValueCorruptionKind::Flip,
+            ValueCorruptionKind::Remove,
+            ValueCorruptionKind::Unreadable,
         ]);
         let engine = self.worker.engine_mut();
         let first = record_chunks::chunk_keys(key, &record).next();
@@ -437,7 +437,7 @@ impl Disk {
 
     /// Simulates a destroyed disk block: the records in the range `gap` are lost.
     pub fn lose_block(&mut self, gap: Gap) {
-        self.worker.engine_mut().lose_block(gap);
+        self.worker.engine_mut().simulate_lost_token_range(gap);
     }
 
     /// Returns the ranges in which records may be missing, because disk blocks were lost.
@@ -453,7 +453,7 @@ impl Disk {
             &mut self.engine_rng,
             Table::Objects,
             key,
-            ValueCorruption::Misdirect,
+            ValueCorruptionKind::Misdirect,
         )
     }
 
@@ -475,7 +475,7 @@ impl Disk {
             &mut self.engine_rng,
             Table::Objects,
             key,
-            ValueCorruption::Remove,
+            ValueCorruptionKind::Remove,
         )
     }
 }
@@ -536,7 +536,7 @@ mod tests {
                 &mut disk.engine_rng,
                 table,
                 corrupt,
-                ValueCorruption::Unreadable
+                ValueCorruptionKind::Unreadable
             ));
             assert_eq!(disk.keys(table), keys);
             let readable = disk.readable(table);

@@ -127,7 +127,7 @@ impl KeyLayout {
         let bucket = self.strong_bucket.expect("the run has strong keys");
         let item = bucket
             .is_sorted_bucket()
-            .then(|| record_name::encode_item(key, &[]));
+            .then(|| record_name::encode_key_and_sort(key, &[]));
         (
             owners.iter().map(|id| self.index(*id)).collect(),
             RecordKey::new(
@@ -222,7 +222,7 @@ pub fn initial_config(ring: &Ring, run: &Options) -> ClusterConfig {
 #[must_use]
 pub fn catalogue(ring: &Ring, run: &Options) -> Catalogue {
     let sloppy = run.sloppy;
-    let mut catalogue = Catalogue::with_default_bucket(ring.replicas_limit());
+    let mut catalogue = Catalogue::with_default_bucket(ring.configured_replicas_max());
     catalogue.ensure_random_cluster_id(0);
     let placed = ring
         .placement_by_name(PLACEMENT)
@@ -234,7 +234,7 @@ pub fn catalogue(ring: &Ring, run: &Options) -> Catalogue {
         feed_ms: Some(run.data.feed_ms),
         ..BucketOptions::default()
     };
-    let most = ring.replicas_limit();
+    let most = ring.configured_replicas_max();
     let author = NodeId::from_name("n1");
     catalogue
         .create(author, LWW_BUCKET, &options, ring)

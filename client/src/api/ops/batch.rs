@@ -117,12 +117,12 @@ impl<O: Operation> Batch<O> {
     }
 
     pub(super) async fn send_without_duplicate_check(self) -> Vec<Result<O::Output>> {
-        send_all(self.operations, self.concurrency, O::send).await
+        send_concurrently(self.operations, self.concurrency, O::send).await
     }
 }
 
 /// Runs `send` for each operation, `concurrency` at a time, and returns the results in the same order.
-pub(crate) async fn send_all<O, F: Future>(
+pub(crate) async fn send_concurrently<O, F: Future>(
     operations: Vec<O>,
     concurrency: usize,
     send: impl Fn(O) -> F,

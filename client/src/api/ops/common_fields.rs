@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::{
     api::{client::Client, session::Session},
     error::Result,
-    policy::backpressure::{OperationTimeout, Permit},
+    policy::backpressure::{AdmissionPermit, OperationTimeout},
 };
 
 /// The client, bucket and session of an operation, and its timeout.
@@ -29,12 +29,17 @@ impl CommonOpFields {
 
     /// Acquires one admission permit for all requests of an operation, and deducts the queueing time from an
     /// explicit timeout. `bytes` is the size of the operation's value.
-    pub(crate) async fn acquire_permit(&mut self, bytes: usize) -> Result<Option<Permit>> {
+    pub(crate) async fn acquire_permit(&mut self, bytes: usize) -> Result<Option<AdmissionPermit>> {
         if self.client.skips_queue {
             return Ok(None);
         }
         let limit = self.client.effective_timeout(self.timeout);
-        let permit = self.client.pool.operation_queue.admit(bytes, limit).await?;
+        let permit = self
+            .client
+            .pool
+            .operation_queue
+            .wait_for_admission(bytes, limit)
+            .await?;
         self.client.skips_queue = true;
         if let OperationTimeout::Explicit(_) = limit {
             self.timeout = Some(permit.time_left);

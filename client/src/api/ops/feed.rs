@@ -171,7 +171,7 @@ impl Feed {
 
     /// Like [`next`](Self::next), but retries while nodes are down or overloaded.
     async fn next_with_retries(&mut self) -> Result<FeedPage> {
-        let mut backoff = Backoff::new(self.scope.client.pool.rng_seed());
+        let mut backoff = Backoff::new(self.scope.client.pool.next_rng_seed());
         loop {
             match self.next().await {
                 Err(error) if error.retry() == Retry::AfterPause => {

@@ -111,7 +111,7 @@ impl Get {
         }
     }
 
-    pub(crate) const fn mark_library_internal(mut self) -> Self {
+    pub(crate) const fn mark_result_unseen_by_app(mut self) -> Self {
         self.is_internal = true;
         self
     }
@@ -191,7 +191,7 @@ impl Get {
             Err(error) if !sent.is_empty() && error.code() == ErrorCode::BadContext => {
                 // The session's causal contexts are invalid because the bucket was dropped and
                 // created again. Forget them, and read again without them.
-                session.forget_record(&name);
+                session.forget_key_contexts(&name);
                 request.session_contexts = Vec::new();
                 send_get(scope, request).await?
             }

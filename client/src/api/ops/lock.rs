@@ -22,7 +22,7 @@ use super::{
 };
 use crate::{
     error::{Error, Result, Retry},
-    policy::{backpressure::Permit, retry::Backoff},
+    policy::{backpressure::AdmissionPermit, retry::Backoff},
 };
 
 const DEFAULT_LEASE: Duration = Duration::from_secs(10);
@@ -55,13 +55,13 @@ pub struct LockGuard {
 /// queue `permit` is released after the first attempt, so that retries do not block other operations.
 async fn retry_until_outcome_known<Kind>(
     mut write: Write<Kind>,
-    mut permit: Option<Permit>,
+    mut permit: Option<AdmissionPermit>,
 ) -> Result<u64>
 where
     Write<Kind>: Clone,
 {
     write.scope.client.skips_queue = true;
-    let mut backoff = Backoff::new(write.scope.client.pool.rng_seed());
+    let mut backoff = Backoff::new(write.scope.client.pool.next_rng_seed());
     loop {
         let error = match write.clone().send().await {
             Ok(written) => return Ok(written.version.unwrap_or_default()),
@@ -121,7 +121,7 @@ impl Lock {
     /// range; and the non-transient errors of [every operation](Error#errors-of-every-operation).
     pub async fn acquire(mut self) -> Result<LockGuard> {
         if !(LEASE_MIN..=LEASE_MAX).contains(&self.lease)
-            || self.pin_bucket_id().await? != Mode::Strong
+            || self.pin_to_bucket_generation().await? != Mode::Strong
         {
             return Err(Error::invalid_argument(
                 "a lock needs a bucket in strong mode, and a lease of 1 second to 1 day",
@@ -153,7 +153,7 @@ impl Lock {
     }
 
     /// Returns the mode of the bucket, and makes all writes of the lock fail if the bucket is replaced.
-    async fn pin_bucket_id(&mut self) -> Result<Mode> {
+    async fn pin_to_bucket_generation(&mut self) -> Result<Mode> {
         loop {
             match self.scope.client.admin().bucket(&self.scope.bucket).await {
                 Err(error) if error.retry() == Retry::AfterPause => sleep(RETRY_PAUSE).await,
@@ -178,7 +178,7 @@ impl Lock {
     /// Takes the lock if it is free. `None` if that took too long.
     async fn try_acquire(
         self,
-        permit: Option<Permit>,
+        permit: Option<AdmissionPermit>,
         abandoned: CancellationToken,
     ) -> Result<Option<LockGuard>> {
         let sent = Instant::now();

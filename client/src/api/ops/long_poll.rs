@@ -24,7 +24,8 @@ pub(super) fn poll_wait_and_timeout(
     wait: Duration,
 ) -> (u32, Option<Duration>) {
     let wait_ms = u32::try_from(millis_ceil(wait)).unwrap_or(u32::MAX);
-    let timeout = scope.client.timeout(scope.timeout) + Duration::from_millis(wait_ms.into());
+    let timeout =
+        scope.client.timeout_or_default(scope.timeout) + Duration::from_millis(wait_ms.into());
     (wait_ms, Some(timeout))
 }
 
@@ -35,7 +36,7 @@ pub(super) async fn poll_until_changed(
     wait: Duration,
 ) -> Result<Option<Response>> {
     let began = Instant::now();
-    let mut backoff = Backoff::new(scope.client.pool.rng_seed());
+    let mut backoff = Backoff::new(scope.client.pool.next_rng_seed());
     loop {
         let (wait_ms, timeout) = poll_wait_and_timeout(
             scope,

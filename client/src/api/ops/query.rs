@@ -218,7 +218,7 @@ impl Query {
     /// The errors of [`page`](Self::page); `Unavailable` only at the end of the wait.
     pub async fn changed(&self, seen: &ItemPage, wait: Duration) -> Result<Option<ItemPage>> {
         let watched = WatchedRead::Items {
-            query: self.next_request(),
+            query: self.next_page_request(),
             unless: seen.digest,
         };
         match poll_until_changed(&self.scope, watched, wait).await? {
@@ -355,7 +355,7 @@ impl Query {
         Ok(Some(items))
     }
 
-    fn next_request(&self) -> QueryRequest {
+    fn next_page_request(&self) -> QueryRequest {
         QueryRequest {
             limit: u32::try_from(self.limit)
                 .map_or(PAGE_ITEMS_MAX, |limit| limit.min(PAGE_ITEMS_MAX)),
@@ -364,7 +364,7 @@ impl Query {
     }
 
     pub(crate) async fn fetch_raw_page(&self) -> Result<QueryReply> {
-        let request = Request::Query(self.next_request());
+        let request = Request::Query(self.next_page_request());
         let scope = &self.scope;
         let call = scope
             .client

@@ -404,13 +404,13 @@ impl<Kind> Write<Kind> {
         };
         if session
             .as_ref()
-            .is_some_and(|session| !session.can_begin_write(&name(&self.request)))
+            .is_some_and(|session| !session.has_room_for_write_context(&name(&self.request)))
         {
             // The session holds too many causal contexts for this key, one for each concurrent write.
             // A read merges them into one.
             Box::pin(self.read_before_write()).await?;
         }
-        let begun = session.map(|session| session.begin_write(name(&self.request)));
+        let begun = session.map(|session| session.track_pending_write(name(&self.request)));
         let session_write = begun.transpose()?;
         // Patches omit the session's context, or they would conflict with writes since the session's last
         // read.
@@ -427,7 +427,7 @@ impl<Kind> Write<Kind> {
         let bytes = self.request.value.as_ref().map_or(0, Bytes::len);
         let _permit = self.scope.acquire_permit(bytes).await?;
         if self.reads_first {
-            Box::pin(self.read_delete_context()).await?;
+            Box::pin(self.read_context_before_delete()).await?;
         }
         let sent = self.request.context.clone().map(Context::from_bytes);
         let value = self.request.value.clone();
@@ -451,7 +451,7 @@ impl<Kind> Write<Kind> {
             if is_patch {
                 session_write.disable_contexts_for_writes();
             }
-            session_write.record_ack(
+            session_write.record_write_ack(
                 sent.as_ref(),
                 &reply,
                 reply_has_other_values(&reply, op_id, value.as_ref()),
@@ -466,7 +466,7 @@ impl<Kind> Write<Kind> {
         let began = Instant::now();
         let mut get = Get::new(scope.clone(), &self.request.key)
             .sort(&self.request.sort)
-            .mark_library_internal();
+            .mark_result_unseen_by_app();
         get.request.sites = self.request.sites;
         let reply = get.send_raw().await;
         if let OperationTimeout::Explicit(limit) = scope.client.effective_timeout(scope.timeout) {
@@ -475,11 +475,11 @@ impl<Kind> Write<Kind> {
         reply
     }
 
-    async fn read_delete_context(&mut self) -> Result<()> {
+    async fn read_context_before_delete(&mut self) -> Result<()> {
         let read = self
             .read_before_write()
             .await
-            .map_err(Error::with_delete_advice)?;
+            .map_err(Error::reword_read_error_for_delete)?;
         if read.version.is_some() {
             // A key in a strong bucket has a single value, so deleting it needs no causal context.
             self.reads_first = false;

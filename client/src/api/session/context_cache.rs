@@ -27,7 +27,7 @@ pub(crate) struct ObservedContext {
 
 /// The causal contexts that a session has seen for one key: the lower bound for its later reads.
 #[derive(Debug, Default)]
-struct KeyState {
+struct CachedKeyContexts {
     contexts: Vec<ObservedContext>,
     /// The number of writes to this key in progress. Each will add a causal context when it is acknowledged.
     writes_in_flight: usize,
@@ -35,7 +35,7 @@ struct KeyState {
 
 /// The error of a read that misses versions which the session has seen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct StaleRead;
+pub(crate) struct StaleReadError;
 
 /// The error of a write to a key for which the session holds too many causal contexts. A read must
 /// merge them first.
@@ -45,7 +45,7 @@ pub(crate) struct TooManyContexts;
 /// All keys and contexts of a session.
 #[derive(Debug)]
 pub(crate) struct ContextCache {
-    keys: LruCache<BucketKey, KeyState>,
+    keys: LruCache<BucketKey, CachedKeyContexts>,
     /// By operation id, the causal context of a write's first attempt. A repeat must send the same context.
     contexts_by_op_id: LruCache<OpId, Option<Context>>,
 }
@@ -78,7 +78,7 @@ impl ContextCache {
     }
 
     /// Returns the causal contexts seen for a key. The next read must be at least as new as each of them.
-    pub(crate) fn contexts(&mut self, name: &BucketKey) -> Vec<ObservedContext> {
+    pub(crate) fn contexts_for_key(&mut self, name: &BucketKey) -> Vec<ObservedContext> {
         let state = self.keys.get(name);
         state
             .map(|state| state.contexts.clone())
@@ -92,10 +92,10 @@ impl ContextCache {
         name: &BucketKey,
         sent: &[ObservedContext],
         context: Option<&Context>,
-    ) -> Result<(), StaleRead> {
+    ) -> Result<(), StaleReadError> {
         let Some(context) = context else {
             if sent.iter().any(|observed| !observed.on_owners) {
-                return Err(StaleRead);
+                return Err(StaleReadError);
             }
             // No replica has the key, so it was deleted and its tombstone has been purged.
             self.replace_contexts(name, sent, None);
@@ -124,7 +124,7 @@ impl ContextCache {
 
     /// Returns true if one more write keeps the key's causal contexts within the number that a read
     /// may carry.
-    pub(crate) fn can_begin_write(&self, name: &BucketKey) -> bool {
+    pub(crate) fn has_room_for_write_context(&self, name: &BucketKey) -> bool {
         let state = self.keys.peek(name);
         state.is_none_or(|state| {
             state.contexts.len() + state.writes_in_flight < SESSION_CONTEXTS_MAX
@@ -132,14 +132,14 @@ impl ContextCache {
     }
 
     /// Counts a write to this key as in progress, and returns the causal context to send with it, if any.
-    pub(crate) fn register_write(
+    pub(crate) fn register_pending_write(
         &mut self,
         name: &BucketKey,
     ) -> Result<Option<Context>, TooManyContexts> {
-        if !self.can_begin_write(name) {
+        if !self.has_room_for_write_context(name) {
             return Err(TooManyContexts);
         }
-        let state = self.touch(name);
+        let state = self.touch_lru_entry(name);
         state.writes_in_flight += 1;
         let read = state
             .contexts
@@ -149,7 +149,7 @@ impl ContextCache {
     }
 
     /// Stops counting a write to this key as in progress, whatever its outcome.
-    pub(crate) fn end_write(&mut self, name: &BucketKey) {
+    pub(crate) fn unregister_pending_write(&mut self, name: &BucketKey) {
         if let Some(state) = self.keys.get_mut(name) {
             state.writes_in_flight = state.writes_in_flight.saturating_sub(1);
             if state.contexts.is_empty() && state.writes_in_flight == 0 {
@@ -159,7 +159,7 @@ impl ContextCache {
     }
 
     /// Records the acknowledgement of a write: the new context replaces the one that was sent.
-    pub(crate) fn record_write(
+    pub(crate) fn record_write_ack(
         &mut self,
         name: &BucketKey,
         sent: Option<&Context>,
@@ -187,7 +187,7 @@ impl ContextCache {
         if new.is_none() && !self.keys.contains(name) {
             return;
         }
-        let state = self.touch(name);
+        let state = self.touch_lru_entry(name);
         state.contexts.retain(|observed| !old.contains(observed));
         if let Some(new) = new
             && !state.contexts.contains(&new)
@@ -200,8 +200,9 @@ impl ContextCache {
     }
 
     /// Returns the session's state for a key, and marks the key as the most recently used.
-    fn touch(&mut self, name: &BucketKey) -> &mut KeyState {
-        self.keys.get_or_insert_mut(name.clone(), KeyState::default)
+    fn touch_lru_entry(&mut self, name: &BucketKey) -> &mut CachedKeyContexts {
+        self.keys
+            .get_or_insert_mut(name.clone(), CachedKeyContexts::default)
     }
 
     /// Returns every key with its causal contexts, the most recently used key last.
@@ -270,29 +271,29 @@ mod tests {
     fn session_tracks_contexts_of_earlier_reads_and_writes() {
         let mut cache = ContextCache::new(10.try_into().unwrap());
         let k = name("k");
-        assert!(cache.contexts(&k).is_empty());
+        assert!(cache.contexts_for_key(&k).is_empty());
         cache.record_read(&k, &[], Some(&context("1"))).unwrap();
-        assert_eq!(cache.contexts(&k), [observed("1")]);
+        assert_eq!(cache.contexts_for_key(&k), [observed("1")]);
         // A write replaces the context that it was sent with, and no other.
-        assert_eq!(cache.register_write(&k), Ok(Some(context("1"))));
-        cache.record_write(&k, Some(&context("1")), observed("2"));
-        cache.end_write(&k);
-        assert_eq!(cache.contexts(&k), [observed("2")]);
-        cache.record_write(&k, None, observed("3"));
-        assert_eq!(cache.contexts(&k), [observed("2"), observed("3")]);
-        let sent = cache.contexts(&k);
+        assert_eq!(cache.register_pending_write(&k), Ok(Some(context("1"))));
+        cache.record_write_ack(&k, Some(&context("1")), observed("2"));
+        cache.unregister_pending_write(&k);
+        assert_eq!(cache.contexts_for_key(&k), [observed("2")]);
+        cache.record_write_ack(&k, None, observed("3"));
+        assert_eq!(cache.contexts_for_key(&k), [observed("2"), observed("3")]);
+        let sent = cache.contexts_for_key(&k);
         // A read does not cover a write that was acknowledged while the read was in progress.
-        cache.record_write(&k, None, observed("4"));
+        cache.record_write_ack(&k, None, observed("4"));
         cache.record_read(&k, &sent, Some(&context("5"))).unwrap();
-        assert_eq!(cache.contexts(&k), [observed("4"), observed("5")]);
+        assert_eq!(cache.contexts_for_key(&k), [observed("4"), observed("5")]);
     }
 
     #[test]
     fn missing_key_is_stale_read_only_after_hinted_write() {
         let mut cache = ContextCache::new(10.try_into().unwrap());
         let k = name("k");
-        cache.record_write(&k, None, observed("1"));
-        let sent = cache.contexts(&k);
+        cache.record_write_ack(&k, None, observed("1"));
+        let sent = cache.contexts_for_key(&k);
         assert_eq!(cache.record_read(&k, &sent, None), Ok(()));
         assert_eq!(cache.len(), 0);
         let hinted = ObservedContext {
@@ -300,24 +301,24 @@ mod tests {
             on_owners: false,
             has_unread_values: false,
         };
-        cache.record_write(&k, None, hinted);
-        let sent = cache.contexts(&k);
-        assert_eq!(cache.record_read(&k, &sent, None), Err(StaleRead));
-        assert_eq!(cache.contexts(&k), sent);
+        cache.record_write_ack(&k, None, hinted);
+        let sent = cache.contexts_for_key(&k);
+        assert_eq!(cache.record_read(&k, &sent, None), Err(StaleReadError));
+        assert_eq!(cache.contexts_for_key(&k), sent);
         cache.record_read(&k, &sent, Some(&context("3"))).unwrap();
-        assert_eq!(cache.contexts(&k), [observed("3")]);
+        assert_eq!(cache.contexts_for_key(&k), [observed("3")]);
     }
 
     #[test]
     fn session_evicts_least_recently_used_key() {
         let mut cache = ContextCache::new(2.try_into().unwrap());
         for key in ["a", "b"] {
-            cache.record_write(&name(key), None, observed("1"));
+            cache.record_write_ack(&name(key), None, observed("1"));
         }
-        assert_eq!(cache.contexts(&name("a")), [observed("1")]);
-        cache.record_write(&name("c"), None, observed("1"));
-        assert!(cache.contexts(&name("b")).is_empty());
-        assert_eq!(cache.contexts(&name("a")), [observed("1")]);
+        assert_eq!(cache.contexts_for_key(&name("a")), [observed("1")]);
+        cache.record_write_ack(&name("c"), None, observed("1"));
+        assert!(cache.contexts_for_key(&name("b")).is_empty());
+        assert_eq!(cache.contexts_for_key(&name("a")), [observed("1")]);
         assert_eq!(cache.len(), 2);
     }
 
@@ -326,11 +327,11 @@ mod tests {
         let mut cache = ContextCache::new(10.try_into().unwrap());
         let k = name("k");
         for _ in 0..SESSION_CONTEXTS_MAX {
-            assert_eq!(cache.register_write(&k), Ok(None));
+            assert_eq!(cache.register_pending_write(&k), Ok(None));
         }
-        assert_eq!(cache.register_write(&k), Err(TooManyContexts));
+        assert_eq!(cache.register_pending_write(&k), Err(TooManyContexts));
         for _ in 0..SESSION_CONTEXTS_MAX {
-            cache.end_write(&k);
+            cache.unregister_pending_write(&k);
         }
         assert_eq!(cache.len(), 0);
     }
@@ -339,12 +340,15 @@ mod tests {
     fn session_contexts_survive_export_and_import() {
         let mut cache = ContextCache::new(10.try_into().unwrap());
         for (key, text) in [("a", "1"), ("b", "2"), ("a", "3")] {
-            cache.record_write(&name(key), None, observed(text));
+            cache.record_write_ack(&name(key), None, observed(text));
         }
         let mut other = ContextCache::new(10.try_into().unwrap());
         other.import(cache.export());
         for key in ["a", "b", "c"] {
-            assert_eq!(other.contexts(&name(key)), cache.contexts(&name(key)));
+            assert_eq!(
+                other.contexts_for_key(&name(key)),
+                cache.contexts_for_key(&name(key))
+            );
         }
     }
 }

@@ -55,7 +55,7 @@ struct AnnouncedAddress {
 /// A node that an operator has removed from the cluster. Gossip about the node is ignored, unless it
 /// describes the node with a version above `version`, which means that the node has joined again.
 #[derive(Clone, Debug)]
-pub(crate) struct ForgottenNode {
+pub(crate) struct NodeRemovalRecord {
     pub(crate) member: Member,
     pub(crate) version: u64,
     pub(crate) since: LastSeen,
@@ -65,7 +65,7 @@ pub(crate) struct ForgottenNode {
 #[derive(Debug, Default)]
 pub(crate) struct AddressBook {
     announced: LiteMap<NodeId, AnnouncedAddress>,
-    forgotten: LiteMap<NodeId, ForgottenNode>,
+    forgotten: LiteMap<NodeId, NodeRemovalRecord>,
     /// This node's own entry, as announced to others.
     own_member: Option<Member>,
     /// Peers that may not know this node's current address.
@@ -74,7 +74,7 @@ pub(crate) struct AddressBook {
 
 impl AddressBook {
     /// Returns the address that a member has announced in place of its address in the ring, if any.
-    pub(crate) fn address(&self, node: NodeId) -> Option<&str> {
+    pub(crate) fn announced_address(&self, node: NodeId) -> Option<&str> {
         self.announced
             .get(&node)
             .map(|announced| announced.address.as_str())
@@ -89,7 +89,12 @@ impl AddressBook {
 
     /// Records a member's address, and returns true if the entry changed. Between equal versions the greater
     /// address wins, so that all nodes choose the same one.
-    pub(crate) fn update(&mut self, node: NodeId, address: &str, version: u64) -> bool {
+    pub(crate) fn update_address_if_newer(
+        &mut self,
+        node: NodeId,
+        address: &str,
+        version: u64,
+    ) -> bool {
         let announced = AnnouncedAddress {
             version,
             address: address.to_owned(),
@@ -117,7 +122,7 @@ impl AddressBook {
     }
 
     /// Records that an operator has removed a node. True if the address book has changed.
-    pub(crate) fn record_node_removal(&mut self, forgotten: ForgottenNode) -> bool {
+    pub(crate) fn record_node_removal(&mut self, forgotten: NodeRemovalRecord) -> bool {
         let id = forgotten.member.id;
         let known = self.forgotten.get(&id).map(|known| known.version);
         if known.is_some_and(|version| forgotten.version <= version)
@@ -146,7 +151,7 @@ impl AddressBook {
     }
 
     /// Returns the nodes that an operator has removed from the cluster.
-    pub(crate) fn removed_nodes(&self) -> impl Iterator<Item = &ForgottenNode> {
+    pub(crate) fn removed_nodes(&self) -> impl Iterator<Item = &NodeRemovalRecord> {
         self.forgotten.values()
     }
 
@@ -177,7 +182,7 @@ impl AddressBook {
     }
 
     /// The peers that may not know this node's current address.
-    pub(crate) fn peers_to_notify(&self) -> impl Iterator<Item = NodeId> + '_ {
+    pub(crate) fn peers_unaware_of_address(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.peers_to_notify.iter().copied()
     }
 }
@@ -190,10 +195,10 @@ mod tests {
 
     const NODE: NodeId = NodeId::new(4);
 
-    fn forgotten_node(version: u64) -> ForgottenNode {
+    fn forgotten_node(version: u64) -> NodeRemovalRecord {
         let member = Member::new("n4", "h:1", "z", 1).unwrap();
         let since = LastSeen::now(Instant::START);
-        ForgottenNode {
+        NodeRemovalRecord {
             member: Member { id: NODE, ..member },
             version,
             since,
@@ -235,7 +240,7 @@ mod tests {
         addresses.mark_peers_to_notify([NODE, NodeId::new(5)]);
         addresses.mark_peer_notified(NODE);
         assert_eq!(
-            addresses.peers_to_notify().collect::<Vec<_>>(),
+            addresses.peers_unaware_of_address().collect::<Vec<_>>(),
             [NodeId::new(5)]
         );
     }
@@ -250,7 +255,7 @@ mod tests {
             let merged = |announcements: &[(u64, u64, u64)]| {
                 let mut addresses = AddressBook::default();
                 for (node, port, version) in announcements {
-                    addresses.update(NodeId::new(*node), &format!("h:{port}"), *version);
+                    addresses.update_address_if_newer(NodeId::new(*node), &format!("h:{port}"), *version);
                 }
                 let moved = addresses.members_with_new_address();
                 let all = moved.map(|(node, address, version)| (node, address.to_owned(), version));

@@ -72,7 +72,7 @@ impl<'a> AccessRight<'a> {
     }
 
     /// Resolves a right on `BUCKET@ID`: reading needs read access to the bucket, and writing needs admin.
-    fn resolve_bucket_generation(self) -> Self {
+    fn resolve_generation_right(self) -> Self {
         let Resource::Bucket(name) = self.resource else {
             return self;
         };
@@ -85,7 +85,7 @@ impl<'a> AccessRight<'a> {
 
     /// Returns the right that a request needs.
     #[must_use]
-    pub fn required_for(request: &'a Request) -> Self {
+    pub fn required_for_request(request: &'a Request) -> Self {
         match request {
             Request::Put(write) | Request::Delete(write) => Self::write(&write.bucket),
             Request::WriteBatch(batch) if batch.has_restores() => Self::ADMIN,
@@ -106,7 +106,7 @@ impl<'a> AccessRight<'a> {
                 Self::PUBLIC
             }
             // The warnings in a ring plan reveal bucket names.
-            Request::RingChange(request) if request.action.is_query() => Self::READ_ALL,
+            Request::RingChange(request) if request.action.is_read_only() => Self::READ_ALL,
             Request::RingChange(_) | Request::Access(_) | Request::Restore(_) => Self::ADMIN,
             Request::Maintenance(request) => Self::required_for_maintenance(&request.action),
         }
@@ -175,7 +175,7 @@ impl AccessTable {
     /// True if the principal has the right.
     #[must_use]
     pub fn allows(&self, principal: &Principal, right: AccessRight<'_>) -> bool {
-        let right = right.resolve_bucket_generation();
+        let right = right.resolve_generation_right();
         right.role <= principal.role
             && !self.is_revoked(principal)
             && (!principal.scoped || self.is_granted(&principal.name, right))
@@ -207,7 +207,7 @@ impl AccessTable {
         if self.allows(principal, right) {
             return Ok(());
         }
-        let right = right.resolve_bucket_generation();
+        let right = right.resolve_generation_right();
         let user = &principal.name;
         let needed = right.role.as_str();
         let message = if self.is_revoked(principal) {

@@ -30,7 +30,8 @@ use quorate_wire::{
 use serde::{Deserialize, Deserializer, Serialize};
 
 pub use self::validation::{
-    BUCKET_NAME_BYTES_MAX, INDEXES_MAX, SIBLINGS_MAX, VALUE_BYTES_MAX, check_name, check_quorum,
+    BUCKET_NAME_BYTES_MAX, INDEXES_MAX, SIBLINGS_MAX, VALUE_BYTES_MAX, check_name,
+    check_quorum_in_range,
 };
 use self::validation::{
     JSON_POINTER_BYTES_MAX, apply_options, check_index, check_options, check_settings,
@@ -236,7 +237,7 @@ fn set_replica_count(info: &mut BucketInfo, n: u8) {
 }
 
 /// Applies the ring's rule for `placement` to a bucket, and scales its N and quorums to match.
-fn apply_placement(info: &mut BucketInfo, ring: &Ring, placement: Placement) {
+fn apply_placement_to_quorums(info: &mut BucketInfo, ring: &Ring, placement: Placement) {
     let Some(rule) = ring.placement_rules().get(&placement) else {
         return;
     };
@@ -309,7 +310,7 @@ impl Catalogue {
             .filter(|(_, placement)| placement.as_replication_factor().is_none())
         {
             if let Some(entry) = self.entries.get_mut(name) {
-                apply_placement(Arc::make_mut(&mut entry.info), ring, *placement);
+                apply_placement_to_quorums(Arc::make_mut(&mut entry.info), ring, *placement);
             }
         }
         self.rebuild_lookups();
@@ -461,7 +462,7 @@ impl Catalogue {
     #[must_use]
     pub fn under_replicated(&self, ring: &Ring) -> Option<UnderReplicated> {
         let nodes_in = |info: &BucketInfo| {
-            let sites = ring.site_owners(quorate_ring::Partition(0), info.placement());
+            let sites = ring.partition_owners_by_site(quorate_ring::Partition(0), info.placement());
             let short = sites.filter(|site| site.nodes.len() < site.replicas.into());
             short
                 .filter_map(|site| u8::try_from(site.nodes.len()).ok())
@@ -498,7 +499,7 @@ impl Catalogue {
         options: &BucketOptions,
         ring: &Ring,
     ) -> Result<BucketInfo, ErrorBody> {
-        let replicas_limit = ring.replicas_limit();
+        let replicas_limit = ring.configured_replicas_max();
         check_name(name)?;
         if self.entries.contains_key(name) {
             return Err(ErrorBody::new(
@@ -515,7 +516,7 @@ impl Catalogue {
         set_replica_count(&mut info, n);
         info.mode = options.mode.unwrap_or(info.mode);
         if let Some(placement) = self.initial_placement(options, ring)? {
-            apply_placement(&mut info, ring, placement);
+            apply_placement_to_quorums(&mut info, ring, placement);
         }
         info.sorted = options.sorted.unwrap_or(false);
         check_options(&info, options)?;
@@ -527,7 +528,7 @@ impl Catalogue {
         } else {
             0
         };
-        let mut entry = CatalogueEntry::new(self.new_id(author) | sorted, info);
+        let mut entry = CatalogueEntry::new(self.new_bucket_or_index_id(author) | sorted, info);
         let is_successor = mode::bucket_rules(&entry.info).has_version_numbers
             && self.history.bucket_name_may_be_reused(name);
         let ceiling = is_successor.then(|| self.history.version_upper_bound());
@@ -581,7 +582,7 @@ impl Catalogue {
     }
 
     /// Allocates a unique id for a bucket or an index.
-    fn new_id(&mut self, author: NodeId) -> u64 {
+    fn new_bucket_or_index_id(&mut self, author: NodeId) -> u64 {
         let creator = author.get() % ID_CREATOR_NODES_MAX;
         let first = self.random_cluster_id();
         let counter = self.id_counters.entry(creator).or_insert(first);
@@ -607,13 +608,13 @@ impl Catalogue {
             return Err(ErrorBody::new(ErrorCode::Conflict, message));
         }
         let mut info = Arc::unwrap_or_clone(bucket.info);
-        let id = self.new_id(author);
+        let id = self.new_bucket_or_index_id(author);
         info.indexes.push(IndexInfo {
             id,
             ..index.clone()
         });
-        self.sync_hidden_generations(author, &info);
-        Ok(self.replace_bucket(info))
+        self.sync_hidden_generation_settings(author, &info);
+        Ok(self.replace_bucket_settings(info))
     }
 
     /// Drops an index.
@@ -626,8 +627,8 @@ impl Catalogue {
         let id = bucket.find_index(index)?.id;
         let mut info = Arc::unwrap_or_clone(bucket.info);
         info.indexes.retain(|index| index.id != id);
-        self.drop_hidden_index(name, index);
-        Ok(self.replace_bucket(info))
+        self.drop_hidden_generation_index(name, index);
+        Ok(self.replace_bucket_settings(info))
     }
 
     /// Returns the buckets that have indexes.
@@ -647,7 +648,7 @@ impl Catalogue {
             .collect()
     }
 
-    fn replace_bucket(&mut self, info: BucketInfo) -> BucketInfo {
+    fn replace_bucket_settings(&mut self, info: BucketInfo) -> BucketInfo {
         if let Some(entry) = self.entries.get_mut(&info.name) {
             entry.info = Arc::new(info.clone());
         }
@@ -699,7 +700,7 @@ impl Catalogue {
             entry.raise_version_floor(&mut self.history, options.version_floor);
             info.version_floor = entry.info.version_floor;
         }
-        Ok(self.replace_bucket(info))
+        Ok(self.replace_bucket_settings(info))
     }
 
     /// Drops a bucket. Its name may be used again, for a new bucket with other keys.
@@ -724,7 +725,7 @@ impl Catalogue {
 
     /// Returns a hash of the whole catalogue.
     #[must_use]
-    pub fn hash(&self) -> u64 {
+    pub fn catalogue_hash(&self) -> u64 {
         xxhash_rust::xxh3::xxh3_64(&self.to_bytes())
     }
 

@@ -7,7 +7,7 @@
 //!
 //! The server takes a node out of the second cluster, while the node is stopped.
 
-use quorate_ring::{ClusterConfig, NodeId, NodeUuid, Voter};
+use quorate_ring::{ClusterConfig, ConfigVoter, NodeId, NodeUuid};
 
 /// The kind of node that reports an earlier cluster, which determines how far the report is trusted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,7 +23,7 @@ pub enum EarlierClusterWitness {
 #[must_use]
 pub fn witness_of_earlier_cluster(
     config: &ClusterConfig,
-    me: Voter,
+    me: ConfigVoter,
     caller: NodeId,
     expected: NodeUuid,
 ) -> Option<EarlierClusterWitness> {
@@ -64,8 +64,8 @@ mod tests {
 
     const LOST_DIRECTORY: NodeUuid = NodeUuid::new(99);
 
-    fn voter(number: usize) -> Voter {
-        Voter {
+    fn voter(number: usize) -> ConfigVoter {
+        ConfigVoter {
             node: node_id(number),
             uuid: NodeUuid::new(number as u128),
         }
@@ -110,7 +110,7 @@ mod tests {
     #[test]
     fn member_ignores_second_cluster_config_with_higher_epoch() {
         let mut fixture = Fixture::new(3);
-        fixture.register_directories();
+        fixture.register_data_directories();
         let before = fixture.config();
         let second = (0..9).fold(bootstrapped(3, &[2, 3]), |config, _| {
             config.with_access_rules(Vec::new())

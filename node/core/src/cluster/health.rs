@@ -34,14 +34,14 @@ impl Cluster {
     }
 
     /// Returns all health conditions of this node.
-    pub(crate) fn conditions(&self) -> Vec<NodeCondition> {
+    pub(crate) fn own_health_conditions(&self) -> Vec<NodeCondition> {
         let mut all = self.health.host_conditions.clone();
-        all.extend(self.membership_condition(self.me));
+        all.extend(self.non_member_health_condition(self.me));
         all
     }
 
     /// Returns the health condition of a running node that has left the ring, was removed, or is unadmitted.
-    pub(crate) fn membership_condition(&self, node: NodeId) -> Option<NodeCondition> {
+    pub(crate) fn non_member_health_condition(&self, node: NodeId) -> Option<NodeCondition> {
         let is_unadmitted = self.is_unadmitted(node);
         if !is_unadmitted && !self.has_departed(node) {
             return None;
@@ -102,7 +102,10 @@ impl Cluster {
     }
 
     /// Lists nodes for an error message, as in "n2, n3 (the disk hangs)".
-    pub(crate) fn names_with_conditions(&self, nodes: impl IntoIterator<Item = NodeId>) -> String {
+    pub(crate) fn format_nodes_with_health(
+        &self,
+        nodes: impl IntoIterator<Item = NodeId>,
+    ) -> String {
         let describe = |node| match self.ring_change_blocker(node) {
             Some(kind) => format!("{} ({})", self.node_name(node), kind.summary()),
             None => self.node_name(node),

@@ -52,7 +52,7 @@ const ROUNDS_PER_CLOCK_SAMPLE: u64 = 5;
 const LOST_NEIGHBOURS_FOR_PARTITION: usize = 2;
 
 #[derive(Clone, Copy, Debug, Default)]
-struct PeerHeartbeats {
+struct PeerHeartbeatState {
     /// Heartbeats sent since the peer's last response.
     missed: u32,
     /// When a message from this unreachable peer last prompted an extra heartbeat to it.
@@ -71,7 +71,7 @@ struct PeerHeartbeats {
     is_due: bool,
 }
 
-impl PeerHeartbeats {
+impl PeerHeartbeatState {
     const fn is_unreachable(self) -> bool {
         self.missed > MISSED_MAX || self.is_presumed_down
     }
@@ -81,7 +81,7 @@ impl PeerHeartbeats {
     }
 
     /// Starts a heartbeat interval. Returns whether the peer gets a regular heartbeat in it.
-    fn begin_round(
+    fn begin_heartbeat_interval(
         &mut self,
         out: &mut Outbox,
         node: NodeId,
@@ -101,15 +101,15 @@ impl PeerHeartbeats {
             self.mark_reachable(out, node);
         } else if is_down && !is_watched && self.missed == 0 && !self.is_presumed_down {
             self.is_presumed_down = true;
-            out.event(Event::PeerUnreachable { node });
+            out.emit_event(Event::PeerUnreachable { node });
         }
         is_watched
     }
 
     fn mark_reachable(&mut self, out: &mut Outbox, node: NodeId) {
         if self.is_unreachable() {
-            out.event(Event::PeerReachable { node });
-            out.emit_internal(InternalEvent::PeerReachable(node));
+            out.emit_event(Event::PeerReachable { node });
+            out.emit_internal_event(InternalEvent::PeerReachable(node));
         }
         self.missed = 0;
         self.is_presumed_down = false;
@@ -121,13 +121,13 @@ impl PeerHeartbeats {
             // From now on, only a response makes the peer reachable again; gossip does not.
             self.missed = MISSED_MAX;
         } else if self.missed == MISSED_MAX {
-            out.event(Event::PeerUnreachable { node });
+            out.emit_event(Event::PeerUnreachable { node });
         }
         self.missed = self.missed.saturating_add(1);
     }
 
     /// Records the wall clock in the response to heartbeat `id`. True if the peer's clock has jumped.
-    fn record_clock(&mut self, id: RpcId, wall_ms: u64) -> bool {
+    fn record_peer_wall_clock(&mut self, id: RpcId, wall_ms: u64) -> bool {
         let offset = wall_ms.wrapping_sub(id.0);
         let before = self.clock_offset.replace(offset).unwrap_or(offset);
         CLOCK_JUMP_MS < offset.wrapping_sub(before).cast_signed().unsigned_abs()
@@ -137,7 +137,7 @@ impl PeerHeartbeats {
 /// The heartbeats to all peers.
 #[derive(Debug)]
 pub(crate) struct Heartbeats {
-    peers: LiteMap<NodeId, PeerHeartbeats>,
+    peers: LiteMap<NodeId, PeerHeartbeatState>,
     /// A heartbeat's id is this random number plus the monotonic time in milliseconds. So the id in a
     /// response gives the heartbeat's age, and responses to an earlier process do not look recent.
     first_id: u64,
@@ -175,7 +175,7 @@ impl Heartbeats {
     }
 
     /// Sets this node's address for a client protocol. A change is sent to the peers immediately.
-    pub(crate) fn advertise_address(
+    pub(crate) fn advertise_client_address(
         &mut self,
         now: Instant,
         protocol: ClientProtocol,
@@ -258,7 +258,7 @@ impl Heartbeats {
         let id = self.heartbeat_id_at(now);
         let mut has_lost_neighbour = false;
         for (&node, peer) in &mut self.peers {
-            let is_watched = is_round && peer.begin_round(out, node, gossip, is_large);
+            let is_watched = is_round && peer.begin_heartbeat_interval(out, node, gossip, is_large);
             let is_due = is_round && std::mem::take(&mut peer.is_due);
             if is_watched || peer.is_response_pending() {
                 let was_reachable = !peer.is_unreachable();
@@ -316,9 +316,9 @@ impl Heartbeats {
 
     /// Adds new peers, removes former ones, and extends the heartbeats to peers that requests have used.
     fn update_peers(&mut self, out: &mut Outbox, peers: &[NodeId], is_large: bool) {
-        let new = PeerHeartbeats {
+        let new = PeerHeartbeatState {
             is_due: !is_large,
-            ..PeerHeartbeats::default()
+            ..PeerHeartbeatState::default()
         };
         let known = |node: &NodeId| (*node, self.peers.get(node).copied().unwrap_or(new));
         self.peers = peers.iter().map(known).collect();
@@ -351,9 +351,9 @@ impl Heartbeats {
         }
         // If one clock has jumped, resample all: the cluster time changes only when a majority does.
         if let Message::HeartbeatResponse { id, wall_ms, .. } = message
-            && self.was_sent_recently(*id, now)
+            && self.is_recent_heartbeat_id(*id, now)
             && let Some(peer) = self.peers.get_mut(&from)
-            && peer.record_clock(*id, *wall_ms)
+            && peer.record_peer_wall_clock(*id, *wall_ms)
         {
             self.schedule_all_peers();
         }
@@ -410,7 +410,7 @@ impl Heartbeats {
     }
 
     /// True if this process has sent the heartbeat with this id within the last `CLOCK_SAMPLE_AGE_MAX_MS`.
-    pub(crate) const fn was_sent_recently(&self, id: RpcId, now: Instant) -> bool {
+    pub(crate) const fn is_recent_heartbeat_id(&self, id: RpcId, now: Instant) -> bool {
         self.heartbeat_id_at(now).0.wrapping_sub(id.0) <= CLOCK_SAMPLE_AGE_MAX_MS
     }
 
@@ -516,7 +516,11 @@ mod tests {
         let mut peer = Heartbeats::new(0, Instant::START);
         let id = test.run_timeout(0).unwrap();
         for address in [Some("b:6379"), None, Some("b:6380")] {
-            peer.advertise_address(test.now, ClientProtocol::Redis, address.map(str::to_owned));
+            peer.advertise_client_address(
+                test.now,
+                ClientProtocol::Redis,
+                address.map(str::to_owned),
+            );
             test.receive(&peer.build_response(id, 1));
             assert_eq!(test.heartbeats.redis_address_of(node_id(2)), address);
         }
@@ -529,9 +533,9 @@ mod tests {
         let mut test = Harness::new();
         test.run_timeout(0);
         test.heartbeats
-            .advertise_address(test.now, ClientProtocol::Redis, None);
+            .advertise_client_address(test.now, ClientProtocol::Redis, None);
         assert!(test.now < test.heartbeats.next_timeout());
-        test.heartbeats.advertise_address(
+        test.heartbeats.advertise_client_address(
             test.now,
             ClientProtocol::Redis,
             Some("a:6379".to_owned()),
@@ -546,8 +550,8 @@ mod tests {
         let before = test.run_timeout(0).unwrap();
         let after = test.run_timeout(60_000).unwrap();
         assert!(test.reaches());
-        assert!(!test.heartbeats.was_sent_recently(before, test.now));
-        assert!(test.heartbeats.was_sent_recently(after, test.now));
+        assert!(!test.heartbeats.is_recent_heartbeat_id(before, test.now));
+        assert!(test.heartbeats.is_recent_heartbeat_id(after, test.now));
     }
 
     #[test]
@@ -586,6 +590,6 @@ mod tests {
     fn heartbeat_response_for_another_process_is_stale() {
         let id = Harness::new().run_timeout(0).unwrap();
         let other = Heartbeats::new(9 << 40, Instant::START);
-        assert!(!other.was_sent_recently(id, Instant::START));
+        assert!(!other.is_recent_heartbeat_id(id, Instant::START));
     }
 }

@@ -33,7 +33,7 @@ impl Default for HedgeBudget {
 
 impl HedgeBudget {
     /// Records the start of a read, which adds to the budget.
-    pub(crate) fn record_read(&mut self) {
+    pub(crate) fn add_credit_for_read(&mut self) {
         self.reads += 1;
         self.credit = CREDIT_MAX.min(self.credit + DEPOSIT_PER_READ);
     }
@@ -77,13 +77,13 @@ mod tests {
     fn hedge_budget_allows_five_percent_of_reads_and_small_bursts() {
         let mut hedging = HedgeBudget::default();
         for _ in 0..10_000 {
-            hedging.record_read();
+            hedging.add_credit_for_read();
             hedging.try_hedge();
         }
         assert!((500..=510).contains(&hedging.hedged_count()), "{hedging:?}");
         assert!(hedging.denied_count() > 9_000 && hedging.is_within_budget());
         for _ in 0..10_000 {
-            hedging.record_read();
+            hedging.add_credit_for_read();
         }
         let before = hedging.hedged_count();
         while hedging.try_hedge() {}

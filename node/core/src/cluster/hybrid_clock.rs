@@ -29,7 +29,7 @@ use quorate_wire::{ErrorBody, Limit};
 use crate::{
     effect::node_io::ClockReading,
     model::versions::HlcTimestamp,
-    storage::{IoId, Table, Unreadable, Write, metadata_framing},
+    storage::{IoId, Table, UnreadableError, Write, metadata_framing},
 };
 
 /// The key in [`Table::Meta`] that stores an upper bound on all last-write-wins timestamps that
@@ -57,7 +57,7 @@ const BOUND_RENEWAL_MARGIN_MS: u64 = 3_000;
 const BOUND_AHEAD_OF_TIMESTAMPS_MS: u64 = 200;
 
 #[derive(Debug)]
-enum TimestampBound {
+enum StoredTimestampBoundState {
     /// The stored upper bound on the timestamps that earlier processes issued has not been read yet.
     Unread(Option<IoId>),
     /// The upper bound on timestamps is on disk: this node may issue timestamps below `ms`.
@@ -124,7 +124,7 @@ pub(crate) struct HybridClock {
     /// The last time that a majority of clocks agreed on, minus this node's monotonic clock, in milliseconds.
     confirmed_offset: Option<i64>,
     last_timestamp: HlcTimestamp,
-    bound: TimestampBound,
+    bound: StoredTimestampBoundState,
 }
 
 /// The node's monotonic time in milliseconds.
@@ -138,12 +138,12 @@ fn offset_from_monotonic(wall_ms: u64, now: ClockReading) -> i64 {
         .saturating_sub(mono_ms(now))
 }
 
-fn wall_ms(offset: i64, now: ClockReading) -> u64 {
+fn wall_ms_from_offset(offset: i64, now: ClockReading) -> u64 {
     u64::try_from(offset.saturating_add(mono_ms(now))).unwrap_or(0)
 }
 
 /// Puts `new` into the ascending `offsets`, in place of `old`.
-fn replace_sorted(offsets: &mut Vec<i64>, old: Option<i64>, new: i64) {
+fn replace_in_sorted_offsets(offsets: &mut Vec<i64>, old: Option<i64>, new: i64) {
     if let Some(at) = old.and_then(|old| offsets.binary_search(&old).ok()) {
         offsets.remove(at);
     }
@@ -162,7 +162,7 @@ fn nth_clock_offset(offsets: &[i64], position: usize, now: ClockReading) -> i64 
 
 /// Returns the median of this node's clock offset and the peers' sorted `offsets`, if a majority agrees. The
 /// `unreported` clocks count as disagreeing.
-fn agreed_offset(offsets: &[i64], unreported: usize, now: ClockReading) -> Option<i64> {
+fn median_offset_if_agreed(offsets: &[i64], unreported: usize, now: ClockReading) -> Option<i64> {
     let known = offsets.len() + 1;
     let majority = usize::midpoint(known, unreported) + 1;
     let earliest = nth_clock_offset(offsets, known.checked_sub(majority)?, now);
@@ -183,7 +183,7 @@ impl HybridClock {
             unreported: 0,
             confirmed_offset: None,
             last_timestamp: HlcTimestamp::from_unix_ms(0),
-            bound: TimestampBound::Unread(None),
+            bound: StoredTimestampBoundState::Unread(None),
         }
     }
 
@@ -202,15 +202,15 @@ impl HybridClock {
             .filter(is_delayed)
             .map_or(read, |known| read.max(known - drift));
         self.peer_offsets.insert(peer, new);
-        replace_sorted(&mut self.offsets, old, new);
+        replace_in_sorted_offsets(&mut self.offsets, old, new);
         if self.site_members.contains(&peer) {
-            replace_sorted(&mut self.site_offsets, old, new);
+            replace_in_sorted_offsets(&mut self.site_offsets, old, new);
         }
         self.unreported -= usize::from(old.is_none() && self.members.contains(&peer));
         self.confirmed_offset = self.majority_offset(now).or(self.confirmed_offset);
     }
 
-    fn rebuild_offsets(&mut self) {
+    fn rebuild_sorted_peer_offsets(&mut self) {
         self.offsets.clear();
         self.offsets.extend(self.peer_offsets.values());
         self.offsets.sort_unstable();
@@ -229,14 +229,14 @@ impl HybridClock {
     /// including those that have not reported their time yet.
     pub(crate) fn set_ring_members(&mut self, members: Vec<NodeId>) {
         self.members = members;
-        self.rebuild_offsets();
+        self.rebuild_sorted_peer_offsets();
     }
 
     /// Sets the other members of this node's site. A majority of the site's clocks confirms the time when no
     /// cluster-wide majority agrees.
     pub(crate) fn set_site_members(&mut self, members: Vec<NodeId>) {
         self.site_members = members;
-        self.rebuild_offsets();
+        self.rebuild_sorted_peer_offsets();
     }
 
     /// Forgets the clocks of nodes that are no longer peers.
@@ -244,7 +244,7 @@ impl HybridClock {
         self.peer_offsets.retain(|peer, _| is_peer(*peer));
         if self.peer_offsets.len() < self.offsets.len() {
             self.sampled_at.retain(|peer, _| is_peer(*peer));
-            self.rebuild_offsets();
+            self.rebuild_sorted_peer_offsets();
         }
     }
 
@@ -253,7 +253,7 @@ impl HybridClock {
     }
 
     /// True if the clocks of a majority are known, our own included.
-    pub(crate) const fn has_majority(&self) -> bool {
+    pub(crate) const fn knows_majority_of_clocks(&self) -> bool {
         self.offsets.len() >= self.unreported
             || (!self.site_members.is_empty()
                 && 2 * self.site_offsets.len() >= self.site_members.len())
@@ -264,9 +264,9 @@ impl HybridClock {
     fn majority_offset(&self, now: ClockReading) -> Option<i64> {
         let in_site = || {
             let unreported = self.site_members.len() - self.site_offsets.len();
-            agreed_offset(&self.site_offsets, unreported, now)
+            median_offset_if_agreed(&self.site_offsets, unreported, now)
         };
-        agreed_offset(&self.offsets, self.unreported, now)
+        median_offset_if_agreed(&self.offsets, self.unreported, now)
             .or_else(|| (!self.site_members.is_empty()).then(in_site)?)
     }
 
@@ -274,7 +274,7 @@ impl HybridClock {
     /// the start.
     pub(crate) fn majority_confirmed_time_ms(&self, now: ClockReading) -> Option<u64> {
         let offset = self.majority_offset(now).or(self.confirmed_offset)?;
-        Some(wall_ms(offset, now))
+        Some(wall_ms_from_offset(offset, now))
     }
 
     /// True if a majority of the clocks currently agrees. Otherwise each node extrapolates its last confirmed
@@ -286,13 +286,14 @@ impl HybridClock {
     /// True if the known clocks also agree across sites. If only a majority of the local site agrees, other
     /// sites may use a different time.
     pub(crate) fn is_agreed_by_all_sites(&self, now: ClockReading) -> bool {
-        self.majority_agrees_on_time(now) && agreed_offset(&self.offsets, 0, now).is_some()
+        self.majority_agrees_on_time(now)
+            && median_offset_if_agreed(&self.offsets, 0, now).is_some()
     }
 
     /// Returns the cluster's time in unix milliseconds, as confirmed by a majority of the clocks.
     /// Without such a confirmation, returns the median of the known clocks.
     pub(crate) fn estimated_time_ms(&self, now: ClockReading) -> u64 {
-        let median = || wall_ms(self.median_clock_offset(now), now);
+        let median = || wall_ms_from_offset(self.median_clock_offset(now), now);
         self.majority_confirmed_time_ms(now).unwrap_or_else(median)
     }
 
@@ -314,7 +315,11 @@ impl HybridClock {
 
     /// Advances the clock past the timestamp of a merged record. Returns false, and stays as it is,
     /// if the timestamp is too far ahead of the time.
-    pub(crate) fn observe(&mut self, timestamp: HlcTimestamp, now: ClockReading) -> bool {
+    pub(crate) fn advance_past_timestamp(
+        &mut self,
+        timestamp: HlcTimestamp,
+        now: ClockReading,
+    ) -> bool {
         let follows = !self.is_too_far_ahead(timestamp, now);
         if follows {
             self.last_timestamp = self.last_timestamp.max(timestamp);
@@ -327,8 +332,8 @@ impl HybridClock {
     /// ahead. None if there is nothing to correct, or if the clocks do not agree yet.
     pub(crate) fn rewind_if_ahead(&mut self, now: ClockReading) -> Option<u64> {
         let bound_ms = match self.bound {
-            TimestampBound::Unread(_) => 0,
-            TimestampBound::Known { ms, .. } => ms,
+            StoredTimestampBoundState::Unread(_) => 0,
+            StoredTimestampBoundState::Known { ms, .. } => ms,
         };
         let latest_ms = self
             .last_timestamp
@@ -342,7 +347,7 @@ impl HybridClock {
         let time_ms = self.estimated_time_ms(now);
         // Stay above all timestamps that correct clocks may have issued.
         self.last_timestamp = HlcTimestamp::from_unix_ms(time_ms.saturating_add(SKEW_MAX_MS));
-        if let TimestampBound::Known { ms, .. } = &mut self.bound {
+        if let StoredTimestampBoundState::Known { ms, .. } = &mut self.bound {
             let least = self
                 .last_timestamp
                 .unix_ms()
@@ -361,7 +366,7 @@ impl HybridClock {
         if self.is_too_far_ahead(timestamp, now) {
             return Err(Limit::ClockSkew);
         }
-        let TimestampBound::Known { ms, .. } = self.bound else {
+        let StoredTimestampBoundState::Known { ms, .. } = self.bound else {
             return Err(Limit::StampLease);
         };
         if ms <= timestamp.unix_ms() {
@@ -374,20 +379,20 @@ impl HybridClock {
     /// True if this node has not yet asked the store for the saved upper bound on its timestamps.
     /// [`begin_timestamp_bound_read`](Self::begin_timestamp_bound_read) records that request.
     pub(crate) const fn must_read_timestamp_bound(&self) -> bool {
-        matches!(self.bound, TimestampBound::Unread(None))
+        matches!(self.bound, StoredTimestampBoundState::Unread(None))
     }
 
     /// True while the store reads or raises the upper bound on timestamps.
     pub(crate) const fn is_renewing_timestamp_bound(&self) -> bool {
         match &self.bound {
-            TimestampBound::Unread(reading) => reading.is_some(),
-            TimestampBound::Known { writing, .. } => writing.is_some(),
+            StoredTimestampBoundState::Unread(reading) => reading.is_some(),
+            StoredTimestampBoundState::Known { writing, .. } => writing.is_some(),
         }
     }
 
     /// Records the id of the store command that reads the saved upper bound on timestamps.
     pub(crate) fn begin_timestamp_bound_read(&mut self, io_id: IoId) {
-        self.bound = TimestampBound::Unread(Some(io_id));
+        self.bound = StoredTimestampBoundState::Unread(Some(io_id));
     }
 
     /// Takes the bound on timestamps that the store has read. False if `io_id` belongs to another
@@ -395,10 +400,11 @@ impl HybridClock {
     pub(crate) fn on_timestamp_bound_read(
         &mut self,
         io_id: IoId,
-        value: &Result<Option<Bytes>, Unreadable>,
+        value: &Result<Option<Bytes>, UnreadableError>,
         now: ClockReading,
     ) -> bool {
-        if !matches!(self.bound, TimestampBound::Unread(Some(reading)) if reading == io_id) {
+        if !matches!(self.bound, StoredTimestampBoundState::Unread(Some(reading)) if reading == io_id)
+        {
             return false;
         }
         let ms = match value {
@@ -408,7 +414,7 @@ impl HybridClock {
             Err(_) => self.estimated_time_ms(now) + TIMESTAMP_BOUND_LEAD_MS,
         };
         self.last_timestamp = self.last_timestamp.max(HlcTimestamp::from_unix_ms(ms));
-        self.bound = TimestampBound::Known { ms, writing: None };
+        self.bound = StoredTimestampBoundState::Known { ms, writing: None };
         true
     }
 
@@ -420,7 +426,7 @@ impl HybridClock {
     ) -> Option<Write> {
         let time = self.estimated_time_ms(now);
         let issued_ms = self.last_timestamp.unix_ms();
-        let TimestampBound::Known { ms, writing } = &mut self.bound else {
+        let StoredTimestampBoundState::Known { ms, writing } = &mut self.bound else {
             return None;
         };
         let least = issued_ms.saturating_add(BOUND_AHEAD_OF_TIMESTAMPS_MS / 2);
@@ -440,7 +446,7 @@ impl HybridClock {
     /// Handles the store's result of writing a new bound on timestamps; `stored` is false if the
     /// disk was full. Returns false if `io_id` belongs to another store command.
     pub(crate) fn on_timestamp_bound_written(&mut self, io_id: IoId, stored: bool) -> bool {
-        let TimestampBound::Known { ms, writing } = &mut self.bound else {
+        let StoredTimestampBoundState::Known { ms, writing } = &mut self.bound else {
             return false;
         };
         let Some(done) = writing.take_if(|writing| writing.io_id == io_id) else {
@@ -529,7 +535,7 @@ mod tests {
             assert_eq!(timestamp.unix_ms(), START_MS + 100);
         }
         let ahead = HlcTimestamp::from_unix_ms(START_MS + HOUR_MS);
-        assert!(!clock.observe(ahead, at(100, START_MS + HOUR_MS)));
+        assert!(!clock.advance_past_timestamp(ahead, at(100, START_MS + HOUR_MS)));
     }
 
     #[test]
@@ -592,7 +598,7 @@ mod tests {
             clock.set_ring_members(vec![peer(2), peer(3)]);
             assert_eq!(clock.majority_confirmed_time_ms(now), None);
             clock.record_peer_clock(peer(2), START_MS, now);
-            assert!(clock.has_majority());
+            assert!(clock.knows_majority_of_clocks());
             assert_eq!(clock.majority_confirmed_time_ms(now), None);
             clock.record_peer_clock(peer(3), START_MS, now);
             assert_eq!(clock.majority_confirmed_time_ms(now), Some(START_MS));
@@ -716,7 +722,7 @@ mod tests {
         let timestamp = clock.next_timestamp(now).unwrap();
         assert!(before < timestamp && timestamp.unix_ms() <= now.wall_ms + SKEW_MAX_MS);
         let of_then = HlcTimestamp::from_unix_ms(START_MS + HOUR_MS);
-        assert!(!clock.observe(of_then, now));
+        assert!(!clock.advance_past_timestamp(of_then, now));
         assert!(clock.next_timestamp(now).unwrap() < of_then);
     }
 

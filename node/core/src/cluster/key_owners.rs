@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use quorate_ring::{NodeId, Partition, Ring, SiteOwners, Token};
+use quorate_ring::{KeyOwnersInSite, NodeId, Partition, Ring, Token};
 use quorate_wire::{BucketInfo, ErrorBody, ErrorCode, GetReply, Sites};
 
 use super::{Cluster, buckets::Bucket};
@@ -36,7 +36,7 @@ pub(crate) struct QuorumSiteScope {
 
 impl QuorumSiteScope {
     /// Returns the scope of the one site that serves the clients of `entry_node`.
-    pub(crate) const fn local(entry_node: NodeId) -> Self {
+    pub(crate) const fn entry_node_site_only(entry_node: NodeId) -> Self {
         Self {
             entry_node,
             count: 1,
@@ -81,7 +81,9 @@ impl Cluster {
     /// Returns the owners that serve this node's clients: all owners for a strong key, and otherwise the
     /// owners in one site.
     pub(crate) fn owners_serving_this_site(&self, record_key: &RecordKey) -> Vec<NodeId> {
-        self.quorum(record_key, Threshold::All).owners().to_vec()
+        self.local_client_quorum(record_key, Threshold::All)
+            .owners()
+            .to_vec()
     }
 
     /// During a ring change, returns the key's owners in the ring that does not serve reads; a
@@ -104,8 +106,16 @@ impl Cluster {
     }
 
     /// Returns the quorum for this node's clients, in the ring that serves reads.
-    pub(crate) fn quorum(&self, record_key: &RecordKey, threshold: Threshold) -> Quorum {
-        self.quorum_for_sites(record_key, threshold, QuorumSiteScope::local(self.me))
+    pub(crate) fn local_client_quorum(
+        &self,
+        record_key: &RecordKey,
+        threshold: Threshold,
+    ) -> Quorum {
+        self.quorum_for_sites(
+            record_key,
+            threshold,
+            QuorumSiteScope::entry_node_site_only(self.me),
+        )
     }
 
     /// Returns the quorum in the sites of `scope`, in the ring that serves reads.
@@ -125,7 +135,7 @@ impl Cluster {
         partition: Partition,
         threshold: Threshold,
     ) -> Quorum {
-        Quorum::for_site(threshold, &self.ring, partition, bucket, self.site())
+        Quorum::for_local_site(threshold, &self.ring, partition, bucket, self.own_site())
     }
 
     /// Returns the quorum that a write needs. While a ring change moves the key, this is a quorum in both
@@ -142,12 +152,12 @@ impl Cluster {
         };
         // A node that has not switched yet reads the old ring with the old R, which overlaps only the old W.
         let old = self.catalogue.old_ring_quorums(record_key.bucket);
-        let threshold = old.map_or(threshold, |old| threshold.with_settings(old));
+        let threshold = old.map_or(threshold, |old| threshold.with_bucket_defaults(old));
         first.joint_with(self.quorum_in_ring(ring, record_key, threshold, scope))
     }
 
     /// Returns the site that has a majority of these owners. `None` if none has, or the ring has one site.
-    pub(crate) fn majority_site(&self, owners: &[NodeId]) -> Option<&str> {
+    pub(crate) fn site_with_owner_majority(&self, owners: &[NodeId]) -> Option<&str> {
         if !self.has_several_sites() {
             return None;
         }
@@ -177,9 +187,17 @@ impl Cluster {
                             .is_met_with_fallbacks(&usable, SloppyFallbacks::Spare(&fallbacks()))
             };
             let writes = Threshold::default_for_writes(&bucket.info);
-            is_met(self.joint_quorum(&record_key, writes, QuorumSiteScope::local(self.me)))
-                || bucket.mode_rules().has_tunable_quorums()
-                    && is_met(self.quorum(&record_key, Threshold::default_for_reads(&bucket.info)))
+            is_met(self.joint_quorum(
+                &record_key,
+                writes,
+                QuorumSiteScope::entry_node_site_only(self.me),
+            )) || bucket.mode_rules().has_tunable_quorums()
+                && is_met(
+                    self.local_client_quorum(
+                        &record_key,
+                        Threshold::default_for_reads(&bucket.info),
+                    ),
+                )
         };
         let half = partitions.count() as usize / 2;
         (0..partitions.count())
@@ -204,14 +222,14 @@ impl Cluster {
             .partition_of_token(Token::new(record_key.token));
         let site = self.site_of(scope.entry_node);
         if scope.count == 1 || !mode::bucket_rules(bucket).has_tunable_quorums() {
-            return Quorum::for_site(threshold, ring, partition, bucket, site);
+            return Quorum::for_local_site(threshold, ring, partition, bucket, site);
         }
         let first = ring.owners_serving_site(partition, bucket.placement(), site);
         let mut sites: Vec<_> = self.owners_in_ring(ring, record_key).collect();
         let takes_all = sites.len() <= scope.count.into();
         sites.sort_by_cached_key(|owners| {
             let is_short = !Quorum::required_in_each_site(threshold, [*owners])
-                .is_met(|node| self.reaches(node));
+                .is_met(|node| self.can_reach(node));
             let distance = owners
                 .nodes
                 .iter()
@@ -227,19 +245,22 @@ impl Cluster {
 
     fn extra_write_ring(&self, record_key: &RecordKey) -> Option<&Ring> {
         let ring = self.second_ring.as_deref();
-        ring.filter(|_| self.config.changes_owners(Token::new(record_key.token)))
+        ring.filter(|_| {
+            self.config
+                .may_change_token_owners(Token::new(record_key.token))
+        })
     }
 
     fn owners_in_ring<'a>(
         &self,
         ring: &'a Ring,
         record_key: &RecordKey,
-    ) -> impl Iterator<Item = SiteOwners<'a>> + use<'a> {
+    ) -> impl Iterator<Item = KeyOwnersInSite<'a>> + use<'a> {
         let partition = ring
             .partitions()
             .partition_of_token(Token::new(record_key.token));
         let placement = self.catalogue.placement(record_key.bucket).into_iter();
-        placement.flat_map(move |placement| ring.site_owners(partition, placement))
+        placement.flat_map(move |placement| ring.partition_owners_by_site(partition, placement))
     }
 
     /// Returns the key's fallbacks in the sites that satisfy `includes_site`, in order of preference. Owners
@@ -276,7 +297,11 @@ impl Cluster {
     }
 
     /// Returns the key's fallbacks in the site of `owner`. A hint never leaves its owner's site.
-    pub(crate) fn fallbacks_for(&self, record_key: &RecordKey, owner: NodeId) -> Vec<NodeId> {
+    pub(crate) fn fallbacks_in_owner_site(
+        &self,
+        record_key: &RecordKey,
+        owner: NodeId,
+    ) -> Vec<NodeId> {
         self.fallbacks_in_sites(record_key, |site| site == self.site_of(owner))
     }
 
@@ -290,9 +315,9 @@ impl Cluster {
         let mut all = self.fallbacks_in_sites(record_key, |site| {
             owners.iter().any(|owner| self.site_of(*owner) == site)
         });
-        all.retain(|node| self.reaches(*node));
+        all.retain(|node| self.can_reach(*node));
         let mut copies = self.owners(record_key);
-        copies.retain(|owner| self.reaches(*owner));
+        copies.retain(|owner| self.can_reach(*owner));
         let mut zones: Vec<_> = copies.iter().map(|owner| self.zone_of(*owner)).collect();
         let mut ranked = Vec::with_capacity(all.len());
         for node in all {
@@ -332,13 +357,13 @@ impl Cluster {
         let placement = self.catalogue.placement(bucket)?;
         let mut counts = self.ring.replicas_per_site(placement);
         counts
-            .find(|(site, count)| *count > GetReply::DEFAULT_REPLICAS && *site == self.site())
+            .find(|(site, count)| *count > GetReply::DEFAULT_REPLICAS && *site == self.own_site())
             .map(|(_, count)| count)
     }
 
     /// True if the bucket has replicas in this node's site, in the old or the new ring.
     pub(crate) fn has_replicas_in_this_site(&self, bucket: BucketId) -> bool {
-        self.has_replicas_in_site(bucket, self.site())
+        self.has_replicas_in_site(bucket, self.own_site())
     }
 
     /// True if the bucket has replicas in `site`, in the old or the new ring.
@@ -362,10 +387,10 @@ impl Cluster {
     }
 
     /// Returns the site whose replicas of a bucket serve this node's clients. `None` for a strong bucket.
-    pub(crate) fn serving_site(&self, bucket: &BucketInfo) -> Option<&str> {
-        let serving = self
-            .ring
-            .owners_serving_site(Partition(0), bucket.placement(), self.site());
+    pub(crate) fn site_serving_local_clients(&self, bucket: &BucketInfo) -> Option<&str> {
+        let serving =
+            self.ring
+                .owners_serving_site(Partition(0), bucket.placement(), self.own_site());
         serving
             .filter(|_| mode::bucket_rules(bucket).has_tunable_quorums())
             .map(|owners| owners.site)

@@ -18,14 +18,14 @@ use quorate_wire::{ErrorBody, ErrorCode, Limit};
 use crate::{
     cluster::{
         Cluster,
-        address_book::{ForgottenNode, LastSeen},
+        address_book::{LastSeen, NodeRemovalRecord},
         pending_members::{
             JoinResponse, META_MEMBERS_KEY, MemberRecord, PendingMember, records_from_bytes,
             records_to_bytes,
         },
     },
     effect::{
-        node_io::{KnownMembers, Output},
+        node_io::{MembersKnownAtStartup, NodeOutput},
         observability_event::Event,
         outbox::{AfterPersistAction, Outbox},
     },
@@ -36,7 +36,7 @@ use crate::{
 /// Decodes a member list. A corrupt one is reported and skipped, because other nodes send theirs again.
 fn decode_members(out: &mut Outbox, bytes: &[u8]) -> Vec<MemberRecord> {
     records_from_bytes(bytes).unwrap_or_else(|| {
-        out.event(Event::UnreadableMetadata("a list of members"));
+        out.emit_event(Event::UnreadableMetadata("a list of members"));
         Vec::new()
     })
 }
@@ -51,7 +51,7 @@ impl Cluster {
 
     /// Adds as pending members the nodes outside the ring that the configuration file lists, or
     /// that an earlier process has stored on disk.
-    pub(crate) fn add_known_members(&mut self, out: &mut Outbox, known: &KnownMembers) {
+    pub(crate) fn add_known_members(&mut self, out: &mut Outbox, known: &MembersKnownAtStartup) {
         for member in &known.configured {
             // Skip initial members that have left, although the file still lists them, or tombstone GC would
             // wait for them after each restart. Any that still matter are in the stored list.
@@ -63,7 +63,7 @@ impl Cluster {
             }
         }
         if let Some(members) = &known.stored {
-            self.restore_members(out, members);
+            self.restore_stored_members(out, members);
         }
     }
 
@@ -89,13 +89,13 @@ impl Cluster {
 
     /// Restores the stored member list. The time of the last contact with its nodes is unknown, so they
     /// expire soon unless a peer reports recent contact.
-    pub(crate) fn restore_members(&mut self, out: &mut Outbox, members: &[u8]) {
+    pub(crate) fn restore_stored_members(&mut self, out: &mut Outbox, members: &[u8]) {
         let forget_after_s = self.limits.pending_member_ttl.as_secs();
         for mut record in decode_members(out, members) {
             record.last_seen_ago_s = record
                 .last_seen_ago_s
                 .max(forget_after_s - forget_after_s / 8);
-            self.upsert_record(out, &record);
+            self.merge_member_record(out, &record);
         }
     }
 
@@ -107,7 +107,7 @@ impl Cluster {
     ) -> Result<JoinResponse, ErrorBody> {
         match self.config.member(member.id) {
             Some(known) => self.handle_member_rejoin(out, &known.clone(), member)?,
-            None => self.admit_pending(out, member)?,
+            None => self.register_joining_node(out, member)?,
         }
         self.record_removed_node_seen(member.id);
         Ok(JoinResponse {
@@ -119,7 +119,11 @@ impl Cluster {
         })
     }
 
-    fn admit_pending(&mut self, out: &mut Outbox, member: &Member) -> Result<(), ErrorBody> {
+    fn register_joining_node(
+        &mut self,
+        out: &mut Outbox,
+        member: &Member,
+    ) -> Result<(), ErrorBody> {
         if let Some(known) = self.pending_members.get_mut(&member.id)
             && known.member == *member
             && !known.has_left
@@ -187,10 +191,15 @@ impl Cluster {
 
     /// Replaces an address that another process of the member has announced, such as a clone that is gone.
     /// The member cannot do that itself: no message reaches it, so it never learns of the wrong address.
-    pub(crate) fn override_clone_address(&mut self, out: &mut Outbox, node: NodeId, address: &str) {
+    pub(crate) fn override_cloned_node_address(
+        &mut self,
+        out: &mut Outbox,
+        node: NodeId,
+        address: &str,
+    ) {
         let version = self.addresses.address_version(node);
         if version != 0
-            && self.addresses.address(node) != Some(address)
+            && self.addresses.announced_address(node) != Some(address)
             && self.update_member_address(out, node, address, version.saturating_add(1))
         {
             self.broadcast_members(out);
@@ -209,7 +218,7 @@ impl Cluster {
                 return;
             }
             self.addresses
-                .update(own.id, &own.address, version.saturating_add(1));
+                .update_address_if_newer(own.id, &own.address, version.saturating_add(1));
         } else if let Some(known) = self.pending_members.get(&own.id) {
             if known.member.address == own.address {
                 return;
@@ -242,16 +251,19 @@ impl Cluster {
             return false;
         };
         let before = self.with_current_address(&member);
-        if !self.addresses.update(node, address, version) {
+        if !self
+            .addresses
+            .update_address_if_newer(node, address, version)
+        {
             return false;
         }
         let after = self.with_current_address(&member);
         if node != self.me && after != before {
-            out.event(Event::MemberMoved {
+            out.emit_event(Event::MemberMoved {
                 name: after.name.clone(),
                 address: after.address.clone(),
             });
-            out.push(Output::Connect(after));
+            out.push(NodeOutput::Connect(after));
         }
         true
     }
@@ -274,7 +286,7 @@ impl Cluster {
 
     /// True if gossip has evidence that the node has run, and does not consider it down.
     pub(crate) fn is_seen_alive(&self, node: NodeId) -> bool {
-        let row = self.gossip.member(node);
+        let row = self.gossip.latest_member_update(node);
         row.is_some_and(|(row, _)| row.state != MemberState::Down && row.incarnation != 0)
     }
 
@@ -296,7 +308,7 @@ impl Cluster {
             }
         }
         for node in &expired {
-            self.disconnect(out, *node);
+            self.disconnect_and_forget(out, *node);
         }
         if !expired.is_empty() {
             self.store_members(out);
@@ -304,20 +316,20 @@ impl Cluster {
     }
 
     /// Disconnects from a node and forgets it. If it restarts, the lack of contact makes it request to join.
-    fn disconnect(&mut self, out: &mut Outbox, node: NodeId) {
+    fn disconnect_and_forget(&mut self, out: &mut Outbox, node: NodeId) {
         self.gossip.remove_member(node);
         self.addresses.mark_peer_notified(node);
-        out.push(Output::Disconnect(node));
+        out.push(NodeOutput::Disconnect(node));
         if let Some(pending) = self.pending_members.remove(&node) {
             let name = pending.member.name;
-            out.event(Event::MemberForgotten { name });
+            out.emit_event(Event::MemberForgotten { name });
             self.recompute_unadmitted_nodes(out);
         }
     }
 
     /// Forgets a node that an operator has removed, possibly through another node. True if it was
     /// not forgotten before.
-    pub(crate) fn apply_removal(
+    pub(crate) fn apply_node_removal(
         &mut self,
         out: &mut Outbox,
         member: Member,
@@ -330,14 +342,14 @@ impl Cluster {
         if has_rejoined || id == self.me || self.config.member(id).is_some() {
             return false;
         }
-        let forgotten = ForgottenNode {
+        let forgotten = NodeRemovalRecord {
             member,
             version,
             since,
         };
         let has_changed = self.addresses.record_node_removal(forgotten);
         if has_changed {
-            self.disconnect(out, id);
+            self.disconnect_and_forget(out, id);
         }
         has_changed
     }
@@ -356,7 +368,7 @@ impl Cluster {
         if let Some(pending) = self.pending_members.get(&id).cloned() {
             let since = LastSeen::now(self.now.mono);
             let version = pending.version.saturating_add(1);
-            if !self.apply_removal(out, pending.member, version, since) {
+            if !self.apply_node_removal(out, pending.member, version, since) {
                 let message = "too many pending nodes were removed recently; try again later";
                 return Err(ErrorBody::overloaded(Limit::Members, message));
             }
@@ -369,7 +381,7 @@ impl Cluster {
     pub(crate) fn merge_members(&mut self, out: &mut Outbox, members: &[u8]) {
         let mut changed = false;
         for record in decode_members(out, members) {
-            changed |= self.upsert_record(out, &record);
+            changed |= self.merge_member_record(out, &record);
         }
         if changed {
             self.store_members(out);
@@ -377,15 +389,15 @@ impl Cluster {
         self.correct_own_address(out);
     }
 
-    fn upsert_record(&mut self, out: &mut Outbox, record: &MemberRecord) -> bool {
-        let Ok(member) = record.member() else {
+    fn merge_member_record(&mut self, out: &mut Outbox, record: &MemberRecord) -> bool {
+        let Ok(member) = record.to_ring_member() else {
             return false;
         };
         let version = record.version;
         let away = Duration::from_secs(record.last_seen_ago_s);
         let last_seen = LastSeen::with_age(self.now.mono, away);
         if record.is_forgotten {
-            return self.apply_removal(out, member, version, last_seen);
+            return self.apply_node_removal(out, member, version, last_seen);
         }
         if self.config.member(member.id).is_some() {
             return version != 0
@@ -424,7 +436,7 @@ impl Cluster {
         }
         self.gossip.add_member(now, id);
         if id != self.me {
-            let connect = Output::Connect(pending.member.clone());
+            let connect = NodeOutput::Connect(pending.member.clone());
             out.push(connect);
         }
         self.pending_members.insert(id, pending);
@@ -437,7 +449,7 @@ impl Cluster {
     pub(crate) fn keep_departed_as_pending(&mut self, out: &mut Outbox, before: &ClusterConfig) {
         let last_seen = LastSeen::now(self.now.mono);
         self.remove_dead_members(out, before);
-        for member in surviving_members(before, &self.config.dead.clone()) {
+        for member in members_not_declared_dead(before, &self.config.dead.clone()) {
             if self.config.member(member.id).is_none() {
                 let (member, version) = (
                     self.with_current_address(member),
@@ -464,8 +476,11 @@ impl Cluster {
             if let (Some(removed), Some(in_ring)) = (removed, in_ring)
                 && removed.member.address != in_ring.address
             {
-                self.addresses
-                    .update(node, &removed.member.address, removed.version);
+                self.addresses.update_address_if_newer(
+                    node,
+                    &removed.member.address,
+                    removed.version,
+                );
             }
         }
         self.connect_to_members(out);
@@ -479,7 +494,7 @@ impl Cluster {
         for member in dead.into_iter().filter_map(|id| before.member(id)) {
             let version = self.addresses.address_version(member.id).saturating_add(1);
             let since = LastSeen::now(self.now.mono);
-            changed |= self.apply_removal(out, member.clone(), version, since);
+            changed |= self.apply_node_removal(out, member.clone(), version, since);
         }
         if changed {
             self.store_members(out);
@@ -495,7 +510,7 @@ impl Cluster {
             .map(|member| self.with_current_address(member))
             .collect();
         for member in others {
-            out.push(Output::Connect(member));
+            out.push(NodeOutput::Connect(member));
         }
     }
 
@@ -531,7 +546,7 @@ impl Cluster {
     fn store_members(&self, out: &mut Outbox) {
         let members =
             self.known_members_store_write(out.config_being_stored().unwrap_or(&self.config));
-        out.persist(vec![members], AfterPersistAction::Nothing);
+        out.persist_node_state(vec![members], AfterPersistAction::Nothing);
     }
 
     /// Returns the store write that saves the known nodes that the configuration `after` does not
@@ -562,7 +577,7 @@ impl Cluster {
         let before = (after.epoch != self.config.epoch).then_some(&self.config);
         let survivors = before
             .into_iter()
-            .flat_map(|before| surviving_members(before, &after.dead));
+            .flat_map(|before| members_not_declared_dead(before, &after.dead));
         for member in survivors.filter(|member| !is_listed(&member.id)) {
             let record = MemberRecord {
                 has_left: true,
@@ -597,7 +612,7 @@ impl Cluster {
 
 /// Returns the members of the old and the new ring, except those that `config` declares dead and
 /// those in `dead`, which a later configuration declares dead.
-fn surviving_members<'a>(
+fn members_not_declared_dead<'a>(
     config: &'a ClusterConfig,
     dead: &[NodeId],
 ) -> impl Iterator<Item = &'a Member> {

@@ -13,7 +13,7 @@ use quorate_wire::{ErrorBody, Limit};
 
 use crate::{
     cluster::Cluster,
-    effect::{node_io::Output, outbox::Outbox},
+    effect::{node_io::NodeOutput, outbox::Outbox},
 };
 
 /// A node that awaits admission counts as down after this long without a join request. It sends one every ten
@@ -77,7 +77,7 @@ impl Cluster {
         }
         unadmitted.retain(|node| !self.staged_joins.contains(node));
         for &node in unadmitted.difference(&self.unadmitted) {
-            out.push(Output::Disconnect(node));
+            out.push(NodeOutput::Disconnect(node));
         }
         for &node in self.unadmitted.difference(&unadmitted) {
             let pending = || Some(self.pending_members.get(&node)?.member.clone());
@@ -86,20 +86,21 @@ impl Cluster {
                 .member(node)
                 .map(|member| self.with_current_address(member));
             if let Some(member) = in_ring.or_else(pending).filter(|_| node != self.me) {
-                out.push(Output::Connect(member));
+                out.push(NodeOutput::Connect(member));
             }
         }
         self.unadmitted = unadmitted;
     }
 
     /// True if `output` is a message or connection to an unadmitted node.
-    pub(crate) fn targets_unadmitted_node(&self, output: &Output) -> bool {
+    pub(crate) fn targets_unadmitted_node(&self, output: &NodeOutput) -> bool {
         match output {
-            Output::Send { to, .. } => self.is_unadmitted(*to),
-            Output::Connect(member) => self.is_unadmitted(member.id),
-            Output::Disconnect(_) | Output::Reply { .. } | Output::Store(_) | Output::Event(_) => {
-                false
-            }
+            NodeOutput::Send { to, .. } => self.is_unadmitted(*to),
+            NodeOutput::Connect(member) => self.is_unadmitted(member.id),
+            NodeOutput::Disconnect(_)
+            | NodeOutput::Reply { .. }
+            | NodeOutput::Store(_)
+            | NodeOutput::Event(_) => false,
         }
     }
 }

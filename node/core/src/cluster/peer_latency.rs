@@ -34,7 +34,7 @@ struct RoundTripEstimate {
 
 /// A request that only measures the latency of a peer: no operation waits for its response.
 #[derive(Clone, Copy, Debug)]
-struct Probe {
+struct PendingLatencyProbe {
     rpc: RpcId,
     sent: Instant,
 }
@@ -49,7 +49,7 @@ pub(crate) struct PeerLatencies {
     last_request_at: LiteMap<NodeId, Instant>,
     /// The send time of the request behind each peer's latest latency sample.
     last_sample_at: LiteMap<NodeId, Instant>,
-    probes: LiteMap<NodeId, Probe>,
+    probes: LiteMap<NodeId, PendingLatencyProbe>,
     /// How many reads may be hedged.
     pub(crate) hedging: HedgeBudget,
 }
@@ -76,13 +76,17 @@ impl PeerLatencies {
     }
 
     /// Records that a peer was sent a request whose latency will be measured.
-    pub(crate) fn record_request(&mut self, peer: NodeId, now: Instant) {
+    pub(crate) fn record_request_sent(&mut self, peer: NodeId, now: Instant) {
         self.last_request_at.insert(peer, now);
     }
 
     /// Returns the first of these peers that got no request for a while, so that its latency should
     /// be measured again.
-    pub(crate) fn due_for_probe(&self, peers: &[NodeId], now: Instant) -> Option<NodeId> {
+    pub(crate) fn first_peer_due_for_probe(
+        &self,
+        peers: &[NodeId],
+        now: Instant,
+    ) -> Option<NodeId> {
         let is_due_for_probe = |peer: &NodeId| {
             let sent_at = self.last_request_at.get(peer);
             sent_at.is_none_or(|sent_at| now.since(*sent_at) >= PROBE_INTERVAL)
@@ -92,9 +96,9 @@ impl PeerLatencies {
 
     /// Records that a peer was sent a latency probe. A previous probe that is still outstanding counts as a
     /// timeout.
-    pub(crate) fn record_probe(&mut self, peer: NodeId, rpc: RpcId, now: Instant) {
-        self.record_request(peer, now);
-        let probe = Probe { rpc, sent: now };
+    pub(crate) fn record_probe_sent(&mut self, peer: NodeId, rpc: RpcId, now: Instant) {
+        self.record_request_sent(peer, now);
+        let probe = PendingLatencyProbe { rpc, sent: now };
         if let Some(last) = self.probes.insert(peer, probe) {
             self.record_timeout(peer, now.since(last.sent));
         }
@@ -130,14 +134,19 @@ impl PeerLatencies {
     }
 
     /// Slightly lowers a peer's estimated tail latency, after a read that was faster than the estimate.
-    pub(crate) fn record_fast_read(&mut self, peer: NodeId, elapsed: Duration, limits: &Limits) {
+    pub(crate) fn lower_tail_after_fast_read(
+        &mut self,
+        peer: NodeId,
+        elapsed: Duration,
+        limits: &Limits,
+    ) {
         let first = || nanos(elapsed).saturating_mul(4);
         let tail = self.tail_ns.entry(peer).or_insert_with(first);
         *tail = clamp_tail_latency(*tail - *tail / TAIL_DECAY_DIVISOR, limits);
     }
 
     /// Raises a peer's estimated tail latency, after a read that was slower than the estimate.
-    pub(crate) fn record_slow_read(&mut self, peer: NodeId, limits: &Limits) {
+    pub(crate) fn raise_tail_after_slow_read(&mut self, peer: NodeId, limits: &Limits) {
         let tail = nanos(self.tail_latency(peer, limits));
         let longer = tail + tail / TAIL_DECAY_DIVISOR * (TAIL_EXCEEDED_ONE_IN - 1);
         self.tail_ns
@@ -194,17 +203,17 @@ mod tests {
         for turn in 0..20_000_u64 {
             let takes = Duration::from_micros(2_000 + turn * 7_919 % 10_000);
             if peers.tail_latency(peer, &limits) < takes {
-                peers.record_slow_read(peer, &limits);
+                peers.raise_tail_after_slow_read(peer, &limits);
                 long += u32::from(turn >= 10_000);
             } else {
-                peers.record_fast_read(peer, takes, &limits);
+                peers.lower_tail_after_fast_read(peer, takes, &limits);
             }
         }
         assert!((150..=250).contains(&long), "of 10,000: {long}");
         let tail = peers.tail_latency(peer, &limits);
         assert!((10..13).contains(&tail.as_millis()), "{tail:?}");
         for _ in 0..100 {
-            peers.record_slow_read(peer, &limits);
+            peers.raise_tail_after_slow_read(peer, &limits);
         }
         assert_eq!(
             peers.tail_latency(peer, &limits),
@@ -223,21 +232,28 @@ mod tests {
             peers.record_latency(slow, ms(400));
             peers.record_latency(quick, ms(1));
         }
-        peers.record_request(slow, now);
-        assert_eq!(peers.due_for_probe(&[slow], now), None, "just asked");
+        peers.record_request_sent(slow, now);
+        assert_eq!(
+            peers.first_peer_due_for_probe(&[slow], now),
+            None,
+            "just asked"
+        );
         let mut probes = 0;
         while ms(2) < peers.expected_latency(slow) {
             now = now + PROBE_INTERVAL;
-            peers.record_request(quick, now);
-            assert_eq!(peers.due_for_probe(&[quick, slow], now), Some(slow));
-            peers.record_probe(slow, RpcId(probes), now);
+            peers.record_request_sent(quick, now);
+            assert_eq!(
+                peers.first_peer_due_for_probe(&[quick, slow], now),
+                Some(slow)
+            );
+            peers.record_probe_sent(slow, RpcId(probes), now);
             peers.record_probe_reply(slow, RpcId(probes + 1), now + ms(1));
             peers.record_probe_reply(slow, RpcId(probes), now + ms(1));
             probes += 1;
         }
         assert!(probes < 12, "{probes}");
-        peers.record_probe(slow, RpcId(99), now);
-        peers.record_probe(slow, RpcId(100), now + PROBE_INTERVAL);
+        peers.record_probe_sent(slow, RpcId(99), now);
+        peers.record_probe_sent(slow, RpcId(100), now + PROBE_INTERVAL);
         assert!(
             ms(10) < peers.expected_latency(slow),
             "a missing response counts as a sample"

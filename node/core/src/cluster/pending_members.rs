@@ -102,7 +102,7 @@ impl MemberRecord {
     /// # Errors
     ///
     /// If the name, address, zone or weight is invalid.
-    pub fn member(&self) -> Result<Member, MemberError> {
+    pub fn to_ring_member(&self) -> Result<Member, MemberError> {
         let site = if self.site.is_empty() {
             MAIN_SITE
         } else {

@@ -81,13 +81,13 @@ pub fn check_rebuild_is_safe(
     if ring.members().iter().all(|member| member.id != me) {
         return Err(RebuildBlocker::NotInRing);
     }
-    let catalogue = Catalogue::from_config(config, ring.replicas_limit())
+    let catalogue = Catalogue::from_config(config, ring.configured_replicas_max())
         .map_err(|_| RebuildBlocker::NoResponse)?;
     // A node with an older configuration may not know that it has been suspended.
     let current = decoded.iter().filter(|(_, theirs, _)| theirs == config);
     let reports: BTreeMap<_, _> = current.map(|(node, _, report)| (*node, *report)).collect();
 
-    let sources = rebuild_sources(config, &catalogue, me)?;
+    let sources = peers_to_rebuild_from(config, &catalogue, me)?;
     for member in ring
         .members()
         .iter()
@@ -119,7 +119,7 @@ pub fn check_rebuild_is_safe(
 }
 
 /// Returns the nodes that share a range with `me`. Fails if a range has no other replica.
-fn rebuild_sources(
+fn peers_to_rebuild_from(
     config: &ClusterConfig,
     catalogue: &Catalogue,
     me: NodeId,

@@ -12,7 +12,7 @@ use crate::{
     message::range_read::MissingRanges,
     model::{gc_epoch::GcEpoch, versions::VersionSet},
     replica::{JobResult, OpHandle, StoredRecord},
-    storage::{IoId, RecordKey, Unreadable, Write, lost_range::RecordLoss},
+    storage::{IoId, RecordKey, UnreadableError, Write, lost_range::RecordLossEvent},
 };
 
 /// The result of a read, for the operation that needs it.
@@ -25,7 +25,7 @@ pub(crate) enum ReadOutcome {
 
 /// A result of local work, addressed to one operation.
 #[derive(Debug)]
-pub(crate) enum OperationNotice {
+pub(crate) enum LocalResultNotice {
     /// The local replica has finished a job.
     JobDone(JobResult),
     /// The local replica has finished one of the operation's many jobs, identified by its index.
@@ -39,12 +39,12 @@ pub(crate) enum OperationNotice {
     /// The result of a local store scan that the operation requested.
     ScanPage {
         io_id: IoId,
-        records: Result<Vec<(Bytes, Bytes)>, Unreadable>,
+        records: Result<Vec<(Bytes, Bytes)>, UnreadableError>,
         /// True if the scan has stopped before the end of its range.
         more: bool,
     },
     /// The result of a local multi-key read. It may cover only a prefix of the requested keys.
-    Records(Vec<Result<Option<Bytes>, Unreadable>>),
+    Records(Vec<Result<Option<Bytes>, UnreadableError>>),
     /// The index and response of one of the reads that the operation has started.
     ReadResponse(usize, Box<Response>),
     /// A long poll or feed request that was queued by the concurrency limit may now read.
@@ -107,7 +107,7 @@ pub(crate) enum InternalEvent {
     QuarantineEnded,
     /// A write batch that deletes the store's marker for lost records. The node adds the matching changes to
     /// the derived tables, and stores the batch.
-    ClearLossMarker(RecordLoss, Vec<Write>),
+    ClearLossMarker(RecordLossEvent, Vec<Write>),
     /// Paxos must run again for this strongly consistent key: its value has expired, or a proposer has died.
     NeedsPaxosRound(RecordKey),
 }

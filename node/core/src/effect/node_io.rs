@@ -1,7 +1,7 @@
 //! The inputs and outputs of a node.
 //!
 //! A [`Node`](crate::node::Node) receives requests, messages, completions and the time. It returns
-//! [`Output`]s and the next instant at which it wants to be woken. It never awaits.
+//! [`NodeOutput`]s and the next instant at which it wants to be woken. It never awaits.
 
 use bytes::Bytes;
 use quorate_gossip::Instant;
@@ -33,7 +33,7 @@ pub struct RequestId(pub u64);
     clippy::large_enum_variant,
     reason = "a box would cost an allocation for every response"
 )]
-pub enum Output {
+pub enum NodeOutput {
     /// Send a message. It may be lost, duplicated, delayed or reordered.
     Send {
         /// The receiver.
@@ -123,7 +123,7 @@ impl HostStatus {
 
 /// The members that a process knows when it starts, besides those of the ring.
 #[derive(Clone, Debug)]
-pub struct KnownMembers {
+pub struct MembersKnownAtStartup {
     /// The members that the node's configuration file lists.
     pub configured: Vec<Member>,
     /// The nodes that an earlier process knew, from

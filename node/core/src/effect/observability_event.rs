@@ -7,7 +7,7 @@ use quorate_wire::{Limit, QuarantineReason};
 use crate::{
     model::{
         gc_epoch::GcEpoch,
-        versions::{Dot, HlcTimestamp, NewActorRule, OpId, VersionSet, counter::TtlWindowEnd},
+        versions::{Dot, HlcTimestamp, NewActorReason, OpId, VersionSet, counter::TtlWindowEnd},
     },
     storage::RecordKey,
 };
@@ -28,7 +28,7 @@ pub enum Event {
         /// In counter buckets: the end of the time window of the shard that was incremented.
         window_end: Option<TtlWindowEnd>,
         /// Why the write needed a new actor (epoch) in the key's version vector; `None` if it did not.
-        rule: Option<NewActorRule>,
+        rule: Option<NewActorReason>,
     },
     /// A stored record failed its checksum, or the engine could not read it.
     CorruptRecord {

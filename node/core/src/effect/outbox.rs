@@ -13,8 +13,8 @@ use quorate_wire::Limit;
 
 use crate::{
     effect::{
-        internal_message::{InternalEvent, OperationNotice},
-        node_io::Output,
+        internal_message::{InternalEvent, LocalResultNotice},
+        node_io::NodeOutput,
         observability_event::Event,
         request_tracking::RequestTracker,
     },
@@ -24,7 +24,7 @@ use crate::{
     },
     model::gc_epoch::GcEpoch,
     replica::{JobResult, OpHandle, Rejection},
-    storage::{Command, IoId, Write, data_dir_identity::Identity, lost_range::GapChange},
+    storage::{Command, IoId, Write, data_dir_identity::Identity, lost_range::LostRangeChanges},
 };
 
 /// The purpose of a store scan, which determines the component that receives the result.
@@ -61,14 +61,14 @@ pub(crate) enum AfterPersistAction {
     /// Record that this version of the table of known data directories is on disk, and respond to the peer
     /// that announced its directory.
     IncarnationTable(u64, NodeId, Box<Message>),
-    GcEpochRaised(GcEpochRaise),
+    GcEpochRaised(PendingGcEpochRaise),
     /// Report to the members soon: this node has recorded on disk that it holds no data. Contains
     /// the epoch in which it left the ring.
     LeftRingCleared(RingEpoch),
     /// Continue the quarantine, now that its start, a batch of moved records, or its end is on disk.
     Quarantine,
     /// Update the node's list of gaps (token ranges with lost records).
-    Gaps(GapChange),
+    Gaps(LostRangeChanges),
     /// Confirm to the peer that its request has deleted this number of quarantined records.
     Discarded(NodeId, RpcId, u64),
     /// Let the hybrid clock issue last-write-wins timestamps up to the bound that was just stored.
@@ -98,7 +98,7 @@ pub(crate) enum StagedRingChangesWaiter {
 
 /// A new GC epoch for one slot of the key space, while the node writes it to disk.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct GcEpochRaise {
+pub(crate) struct PendingGcEpochRaise {
     pub(crate) slot: u8,
     pub(crate) gc_epoch: GcEpoch,
     /// The sender, id and ring epoch of the tombstone GC request that asked for the higher GC epoch. None if
@@ -110,11 +110,11 @@ pub(crate) struct GcEpochRaise {
 #[derive(Debug)]
 pub(crate) struct Outbox {
     me: NodeId,
-    outputs: VecDeque<Output>,
+    outputs: VecDeque<NodeOutput>,
     loopback: VecDeque<Message>,
     /// The peers that were sent data traffic since the last round of heartbeats.
     peers_in_use: BTreeSet<NodeId>,
-    notices: VecDeque<(OpHandle, OperationNotice)>,
+    notices: VecDeque<(OpHandle, LocalResultNotice)>,
     internal_events: VecDeque<InternalEvent>,
     /// Urgent events, which the node handles before all other queued work.
     urgent_events: VecDeque<InternalEvent>,
@@ -163,7 +163,7 @@ impl Outbox {
 
     /// Sends a message. This node receives its own messages after the current input.
     pub(crate) fn send(&mut self, to: NodeId, class: TrafficClass, message: Message) {
-        self.activity.on_send(to, &message);
+        self.activity.on_outgoing_message(to, &message);
         if to == self.me {
             self.loopback.push_back(message);
             return;
@@ -171,7 +171,7 @@ impl Outbox {
         if class == TrafficClass::Data {
             self.peers_in_use.insert(to);
         }
-        self.push(Output::Send { to, class, message });
+        self.push(NodeOutput::Send { to, class, message });
     }
 
     /// Returns the peers that were sent data traffic since the last call of this method.
@@ -179,42 +179,42 @@ impl Outbox {
         std::mem::take(&mut self.peers_in_use)
     }
 
-    pub(crate) fn event(&mut self, event: Event) {
-        self.push(Output::Event(event));
+    pub(crate) fn emit_event(&mut self, event: Event) {
+        self.push(NodeOutput::Event(event));
     }
 
-    pub(crate) fn push(&mut self, output: Output) {
-        if let Output::Reply { id, response } = &output {
+    pub(crate) fn push(&mut self, output: NodeOutput) {
+        if let NodeOutput::Reply { id, response } = &output {
             self.activity.on_client_reply(*id, response);
         }
         self.outputs.push_back(output);
     }
 
     /// Queues a notice, the result of local work, for an operation.
-    pub(crate) fn notify_operation(&mut self, op: OpHandle, notice: OperationNotice) {
+    pub(crate) fn notify_operation(&mut self, op: OpHandle, notice: LocalResultNotice) {
         self.notices.push_back((op, notice));
     }
 
     /// Queues an internal event, which the node passes to the components that must act on it.
-    pub(crate) fn emit_internal(&mut self, event: InternalEvent) {
+    pub(crate) fn emit_internal_event(&mut self, event: InternalEvent) {
         self.internal_events.push_back(event);
     }
 
-    /// Queues an internal event like [`emit_internal`](Self::emit_internal), but ahead of all other queued
+    /// Queues an internal event like [`emit_internal_event`](Self::emit_internal_event), but ahead of all other queued
     /// work.
-    pub(crate) fn emit_urgent(&mut self, event: InternalEvent) {
+    pub(crate) fn emit_urgent_event(&mut self, event: InternalEvent) {
         self.urgent_events.push_back(event);
     }
 
     /// Delays the result of a local write until this node may acknowledge it.
-    pub(crate) fn delay_ack(&mut self, op: OpHandle, result: JobResult) {
+    pub(crate) fn delay_local_write_ack(&mut self, op: OpHandle, result: JobResult) {
         self.delayed_acks.push((op, result));
     }
 
     /// Passes the results of the delayed local writes to their operations.
     pub(crate) fn release_delayed_acks(&mut self) {
         for (op, result) in std::mem::take(&mut self.delayed_acks) {
-            self.notify_operation(op, OperationNotice::JobDone(result));
+            self.notify_operation(op, LocalResultNotice::JobDone(result));
         }
     }
 
@@ -222,7 +222,7 @@ impl Outbox {
     pub(crate) fn fail_delayed_acks(&mut self, limit: Limit) {
         for (op, _) in std::mem::take(&mut self.delayed_acks) {
             let rejected = JobResult::Rejected(Rejection::Limit(limit));
-            self.notify_operation(op, OperationNotice::JobDone(rejected));
+            self.notify_operation(op, LocalResultNotice::JobDone(rejected));
         }
     }
 
@@ -246,13 +246,13 @@ impl Outbox {
         if let Command::Scan { io_id, .. } | Command::ReadMany { io_id, .. } = &command {
             self.scan_purposes.insert(*io_id, purpose);
         }
-        self.push(Output::Store(command));
+        self.push(NodeOutput::Store(command));
     }
 
     /// Writes the node's own state to the store in one batch. `then` runs once the batch is durable.
-    pub(crate) fn persist(&mut self, writes: Vec<Write>, then: AfterPersistAction) {
+    pub(crate) fn persist_node_state(&mut self, writes: Vec<Write>, then: AfterPersistAction) {
         let io_id = self.new_io_id();
-        self.push(Output::Store(Command::Write { io_id, writes }));
+        self.push(NodeOutput::Store(Command::Write { io_id, writes }));
         self.continuations.insert(io_id, then);
     }
 
@@ -308,7 +308,7 @@ impl Outbox {
         })
     }
 
-    pub(crate) fn poll_output(&mut self) -> Option<Output> {
+    pub(crate) fn poll_output(&mut self) -> Option<NodeOutput> {
         let output = self.outputs.pop_front();
         if output.is_none() {
             // Clearing the empty `VecDeque` makes it reuse the start of its buffer, which is in the
@@ -318,11 +318,11 @@ impl Outbox {
         output
     }
 
-    pub(crate) fn poll_notice(&mut self) -> Option<(OpHandle, OperationNotice)> {
+    pub(crate) fn poll_local_result_notice(&mut self) -> Option<(OpHandle, LocalResultNotice)> {
         self.notices.pop_front()
     }
 
-    pub(crate) fn poll_loopback(&mut self) -> Option<Message> {
+    pub(crate) fn poll_message_to_self(&mut self) -> Option<Message> {
         self.loopback.pop_front()
     }
 

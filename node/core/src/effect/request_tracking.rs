@@ -23,8 +23,8 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use self::{
     slow_log::SlowLog,
-    timeline::{CallKind, RequestSummary, Timeline, Trace},
-    top_keys::TopTracker,
+    timeline::{CallKind, RequestSummary, Timeline, TraceSpanContext},
+    top_keys::TopKeysTracker,
 };
 use crate::{
     effect::node_io::{ClockReading, RequestId},
@@ -72,7 +72,7 @@ pub(crate) struct RequestTracker {
     span_count: u64,
     /// The traced requests that have ended.
     pub(crate) finished_traces: VecDeque<Timeline>,
-    pub(crate) top: TopTracker,
+    pub(crate) top: TopKeysTracker,
     pub(crate) slow: SlowLog,
 }
 
@@ -91,7 +91,7 @@ impl RequestTracker {
             next_trace_parent: None,
             span_count: 0,
             finished_traces: VecDeque::new(),
-            top: TopTracker::default(),
+            top: TopKeysTracker::default(),
             slow: SlowLog::default(),
         }
     }
@@ -141,11 +141,11 @@ impl RequestTracker {
         self.insert(OpenRequestId::Peer(from, id), timeline);
     }
 
-    fn new_span(&mut self, parent: TraceParent) -> Trace {
+    fn new_span(&mut self, parent: TraceParent) -> TraceSpanContext {
         self.span_count += 1;
         let parts = [self.me.get(), self.now.wall_ms, self.span_count];
         let span_id = xxh3_64(parts.map(u64::to_le_bytes).as_flattened()).max(1);
-        Trace { parent, span_id }
+        TraceSpanContext { parent, span_id }
     }
 
     /// Returns the span of the current request, if that is traced.
@@ -223,7 +223,7 @@ impl RequestTracker {
         }
     }
 
-    fn for_each_timeline(&mut self, operation: OpHandle, update: impl Fn(&mut Timeline)) {
+    fn for_each_timeline_of_op(&mut self, operation: OpHandle, update: impl Fn(&mut Timeline)) {
         for requester in self.by_operation.get(&operation).into_iter().flatten() {
             if let Some(open) = self.open.get_mut(requester) {
                 update(&mut open.timeline);
@@ -239,7 +239,7 @@ impl RequestTracker {
         kind: CallKind,
     ) {
         let now = self.now.mono;
-        self.for_each_timeline(operation, |timeline| timeline.record_call(node, kind, now));
+        self.for_each_timeline_of_op(operation, |timeline| timeline.record_call(node, kind, now));
     }
 
     /// Records the response to a call.
@@ -250,20 +250,20 @@ impl RequestTracker {
         node: NodeId,
         kind: CallKind,
     ) {
-        self.for_each_timeline(operation, |timeline| {
+        self.for_each_timeline_of_op(operation, |timeline| {
             timeline.record_response(node, kind, now);
         });
     }
 
     /// Inspects an outgoing message, which may start a call or finish a forwarded request.
-    pub(super) fn on_send(&mut self, to: NodeId, message: &Message) {
+    pub(super) fn on_outgoing_message(&mut self, to: NodeId, message: &Message) {
         if let Some((id, kind)) = CallKind::from_request_message(message) {
             // Skip forwards to this node; their replica calls are traced instead.
             if kind != CallKind::Forward || to != self.me {
                 self.on_peer_or_disk_call(OpHandle::from_rpc_id(id), to, kind);
             }
         } else if let Message::Forwarded { id, response } = message {
-            self.finish(OpenRequestId::Peer(to, *id), response);
+            self.finish_request(OpenRequestId::Peer(to, *id), response);
         } else if let Message::Ring {
             id,
             message: RingMessage::StaleEpoch(_),
@@ -274,7 +274,7 @@ impl RequestTracker {
     }
 
     /// Marks a request as cancelled by its client, so that its error does not count as a failure.
-    pub(crate) fn on_cancel(&mut self, id: RequestId) {
+    pub(crate) fn mark_cancelled_by_client(&mut self, id: RequestId) {
         if let Some(open) = self.open.get_mut(&OpenRequestId::Client(id)) {
             open.timeline.is_cancelled = true;
         }
@@ -282,16 +282,16 @@ impl RequestTracker {
 
     /// Ends the timeline of a client's request.
     pub(crate) fn on_client_reply(&mut self, id: RequestId, response: &Response) {
-        self.finish(OpenRequestId::Client(id), response);
+        self.finish_request(OpenRequestId::Client(id), response);
     }
 
-    fn finish(&mut self, requester: OpenRequestId, response: &Response) {
+    fn finish_request(&mut self, requester: OpenRequestId, response: &Response) {
         let Some(mut open) = self.remove(requester) else {
             return;
         };
         let timeline = &mut open.timeline;
         timeline.end(self.now.mono, response);
-        self.top.record_size(timeline, response);
+        self.top.record_value_size(timeline, response);
         self.slow.record_if_slow_or_failed(timeline);
         if timeline.trace.is_some() && self.finished_traces.len() < FINISHED_TRACES_MAX {
             self.finished_traces.push_back(open.timeline);

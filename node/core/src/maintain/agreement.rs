@@ -41,7 +41,7 @@ use crate::{
         internal_message::InternalEvent, observability_event::Event, outbox::AfterPersistAction,
     },
     maintain::data_directory::{
-        directory_state::DirectoryState, gc_epochs::mark_left_ring_if_leaving,
+        directory_state::DirectoryTrustState, gc_epochs::mark_left_ring_if_leaving,
     },
     message::{
         Message, RpcId,
@@ -60,7 +60,7 @@ use crate::{
 pub(crate) struct ConfigAgreement {
     voting: PaxosDriver,
     /// The operator request that the open proposal belongs to, if any.
-    operator: Option<OperatorRequest>,
+    operator: Option<PendingOperatorProposal>,
     /// The request that forced a configuration without a vote. It completes once that is on disk.
     forced_by: Option<Origin>,
     /// The version of the data directory. It is ahead of the cluster's while an upgrade is being finalized.
@@ -69,7 +69,7 @@ pub(crate) struct ConfigAgreement {
 
 /// An operator's request that waits for a decision.
 #[derive(Debug)]
-struct OperatorRequest {
+struct PendingOperatorProposal {
     origin: Origin,
     /// The configuration to propose next for the same request, once the open proposal is chosen.
     follow_up: Option<ClusterConfig>,
@@ -110,7 +110,7 @@ impl ConfigAgreement {
     fn propose_for_operator(
         &mut self,
         cx: &mut Cx<'_>,
-        operator: OperatorRequest,
+        operator: PendingOperatorProposal,
         config: &ClusterConfig,
         deadline: Instant,
     ) {
@@ -132,15 +132,15 @@ impl ConfigAgreement {
     }
 
     /// Resets the timer of `is_turn_to_propose`, because there is nothing to propose any more.
-    pub(crate) const fn cancel_proposal_turn(&mut self) {
-        self.voting.cancel_proposal_turn();
+    pub(crate) const fn reset_proposal_stagger(&mut self) {
+        self.voting.reset_proposal_stagger();
     }
 
     /// Handles phase 1 of a peer's ballot or, given a `value`, phase 2.
     pub(crate) fn on_ballot(
         &mut self,
         cx: &mut Cx<'_>,
-        directory: &DirectoryState,
+        directory: &DirectoryTrustState,
         from: NodeId,
         epoch: RingEpoch,
         ballot: Ballot,
@@ -163,7 +163,7 @@ impl ConfigAgreement {
     pub(crate) fn on_vote(
         &mut self,
         cx: &mut Cx<'_>,
-        directory: &mut DirectoryState,
+        directory: &mut DirectoryTrustState,
         from: NodeId,
         epoch: RingEpoch,
         ballot: Ballot,
@@ -173,26 +173,26 @@ impl ConfigAgreement {
             && let Some(config) = decode_chosen_config(cx, &value)
         {
             broadcast_decision(cx, &config);
-            self.learn_config(cx, directory, config);
+            self.persist_chosen_config(cx, directory, config);
         }
     }
 
     pub(crate) fn learn_encoded_config(
         &self,
         cx: &mut Cx<'_>,
-        directory: &mut DirectoryState,
+        directory: &mut DirectoryTrustState,
         bytes: &Bytes,
     ) {
         if let Some(config) = decode_chosen_config(cx, bytes) {
-            self.learn_config(cx, directory, config);
+            self.persist_chosen_config(cx, directory, config);
         }
     }
 
     /// Writes a configuration that Paxos has chosen to disk. The node adopts it once the write is durable.
-    pub(crate) fn learn_config(
+    pub(crate) fn persist_chosen_config(
         &self,
         cx: &mut Cx<'_>,
-        directory: &mut DirectoryState,
+        directory: &mut DirectoryTrustState,
         config: ClusterConfig,
     ) {
         let ours = &cx.cluster.config;
@@ -203,7 +203,7 @@ impl ConfigAgreement {
         if config.epoch <= latest.epoch {
             let fork = config.epoch == latest.epoch && config != **latest;
             if fork {
-                cx.out.event(Event::RingFork {
+                cx.out.emit_event(Event::RingFork {
                     epoch: config.epoch,
                 });
             }
@@ -214,10 +214,10 @@ impl ConfigAgreement {
             || is_second_cluster_config(latest, &config, cx.cluster.me)
         {
             let epoch = config.epoch;
-            cx.out.event(Event::RingFork { epoch });
+            cx.out.emit_event(Event::RingFork { epoch });
             return;
         }
-        if let Err(error) = config.check_version() {
+        if let Err(error) = config.check_upgrade_finalized() {
             return halt_on_unreadable_config(cx, &error);
         }
         if let Err(error) = cx.cluster.check_config_decodable(&config) {
@@ -237,14 +237,14 @@ impl ConfigAgreement {
         writes.extend(mark_left_ring_if_leaving(cx, &config));
         writes.extend(directory.writes_for_declared_loss(cx, &config));
         let adopt = AfterPersistAction::AdoptConfig(Arc::new(config));
-        cx.out.persist(writes, adopt);
+        cx.out.persist_node_state(writes, adopt);
     }
 
     /// Adopts a configuration without a vote, after a majority has been permanently lost.
-    fn force_commit(
+    fn force_config_without_vote(
         &mut self,
         cx: &mut Cx<'_>,
-        directory: &mut DirectoryState,
+        directory: &mut DirectoryTrustState,
         origin: Origin,
         mut config: ClusterConfig,
     ) {
@@ -255,11 +255,11 @@ impl ConfigAgreement {
             config.access = accepted.access;
             config.version = config.version.max(accepted.version);
         }
-        cx.out.event(Event::RingForced {
+        cx.out.emit_event(Event::RingForced {
             note: config.note.clone(),
         });
         self.forced_by = Some(origin);
-        self.learn_config(cx, directory, config);
+        self.persist_chosen_config(cx, directory, config);
     }
 
     /// Advances to the next epoch, and responds to the requests that waited for the adopted configuration.
@@ -339,18 +339,19 @@ impl ConfigAgreement {
         let message = RingMessage::Confirmed;
         let confirm = AfterPersistAction::Send(from, Box::new(Message::Ring { id, message }));
         let writes = store_data_dir_version(self.directory_version);
-        cx.out.persist(writes.into_iter().collect(), confirm);
+        cx.out
+            .persist_node_state(writes.into_iter().collect(), confirm);
     }
 }
 
-fn may_vote(cx: &Cx<'_>, directory: &DirectoryState, epoch: RingEpoch) -> bool {
+fn may_vote(cx: &Cx<'_>, directory: &DirectoryTrustState, epoch: RingEpoch) -> bool {
     let identity = cx.replica.identity();
     let config = &cx.cluster.config;
     let alone = config.voters.len() == 1;
     epoch.get() == config.epoch.get() + 1
         && directory.is_accepted()
-        && !cx.must_rebuild()
-        && (alone || config.may_vote(cx.cluster.me, identity.uuid))
+        && !cx.must_rebuild_local_data()
+        && (alone || config.may_vote_on_next_config(cx.cluster.me, identity.uuid))
 }
 
 /// True if `value` may follow the current configuration. An unreadable one would stop every node.
@@ -383,5 +384,5 @@ fn decode_chosen_config(cx: &mut Cx<'_>, bytes: &[u8]) -> Option<ClusterConfig> 
 /// Stops a node that cannot read the configuration. With its previous one, it would miss revocations.
 fn halt_on_unreadable_config(cx: &mut Cx<'_>, error: &dyn std::error::Error) {
     cx.out
-        .emit_urgent(InternalEvent::UnreadableConfig(error.to_string()));
+        .emit_urgent_event(InternalEvent::UnreadableConfig(error.to_string()));
 }

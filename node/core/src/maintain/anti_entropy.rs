@@ -45,18 +45,18 @@ use quorate_ring::NodeId;
 
 use self::{
     dropped_bucket_deletion::{BucketDeleter, DELETE_TASK_ID},
-    merkle::{collection_section_hashes::Sections, forest::MerkleForest},
+    merkle::{collection_section_hashes::SectionHashIndex, forest::MerkleForest},
     pause_during_rebuild::RebuildMonitor,
     responses::PendingResponse,
     scrub::{REREAD_TASK_ID, Scrub},
     session::{Session, SessionStatus},
     shared_ranges::{PairKey, SharedRanges},
-    tree_context::TreeContext,
+    tree_context::TreesAndSharedRanges,
 };
 use crate::{
     cluster::Cluster,
     effect::observability_event::Event,
-    maintain::expiry::Expiry,
+    maintain::expiry::ExpiryScheduler,
     message::{
         RpcId,
         anti_entropy::{AskRoots, TreeMessage, TreeReadiness},
@@ -73,9 +73,9 @@ const SESSIONS_MAX: usize = 2;
 const PENDING_RESPONSES_MAX: usize = 32;
 /// With more partners than this, the interval between comparisons grows, so that their rate stays the same.
 const PARTNERS_PER_INTERVAL: u32 = 8;
-const TICK: Duration = Duration::from_millis(250);
-const RETRY_MIN: Duration = Duration::from_millis(500);
-const RETRY_MAX: Duration = Duration::from_secs(512);
+const DUE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+const SESSION_RETRY_DELAY_MIN: Duration = Duration::from_millis(500);
+const SESSION_RETRY_DELAY_MAX: Duration = Duration::from_secs(512);
 /// Comparing a large leaf by subranges reads all of it on both nodes, and a busy leaf nearly always differs.
 /// The leaf is therefore skipped afterwards, for this multiple of the read time.
 const LARGE_LEAF_BACKOFF_FACTOR: u32 = 20;
@@ -101,7 +101,7 @@ struct PeerSyncState {
 #[derive(Debug)]
 pub(crate) struct AntiEntropy {
     pub(crate) forest: MerkleForest,
-    pub(crate) sections: Sections,
+    pub(crate) sections: SectionHashIndex,
     pub(crate) rebuild: RebuildMonitor,
     shared_ranges: SharedRanges,
     pairs: BTreeMap<PairKey, PeerSyncState>,
@@ -128,17 +128,17 @@ impl AntiEntropy {
     pub(crate) fn new(cluster: &Cluster, scrub: Option<&Bytes>) -> Self {
         let now = cluster.now.mono;
         let scrub = Scrub::new(scrub, now);
-        let process_id = cluster.gossip.process_identity();
+        let process_id = cluster.gossip.data_dir_id_and_boot();
         let mut forest = MerkleForest::new(
             &cluster.context_key,
             cluster.me,
             process_id,
             cluster.merkle_tree_depth(),
         );
-        forest.set_audit_position(scrub.next_token());
+        forest.move_hash_audit_to_token(scrub.resume_ring_token());
         Self {
             forest,
-            sections: Sections::new(
+            sections: SectionHashIndex::new(
                 RecordHasher::new(&cluster.context_key, cluster.me),
                 cluster.limits.subrange_records,
             ),
@@ -179,7 +179,8 @@ impl AntiEntropy {
         for key in keys {
             let pair = before.remove(&key).unwrap_or_else(|| PeerSyncState {
                 next_session_at: cx.now.mono + cx.jitter(Duration::from_secs(1)),
-                backoff: ResendTimer::new(RETRY_MIN).with_max_pause(RETRY_MAX),
+                backoff: ResendTimer::new(SESSION_RETRY_DELAY_MIN)
+                    .with_max_pause(SESSION_RETRY_DELAY_MAX),
                 in_sync_at: None,
                 repair_seq: 0,
                 behind_keys: 0,
@@ -205,7 +206,7 @@ impl AntiEntropy {
 
     fn tick(&mut self, cx: &mut Cx<'_>) {
         let now = cx.now.mono;
-        self.next_tick = now + TICK;
+        self.next_tick = now + DUE_CHECK_INTERVAL;
         self.refresh_sync_peers(cx);
         self.scrub.save_checkpoint_if_due(cx);
         let started = cx.cluster.started_at;
@@ -231,7 +232,7 @@ impl AntiEntropy {
             cx.cluster.me < *peer
                 && pair.next_session_at <= now
                 && self.forest.is_comparable(*placement)
-                && cx.cluster.reaches(*peer)
+                && cx.cluster.can_reach(*peer)
                 && !self.sessions.values().any(running)
         });
         let mut due: Vec<(Instant, PairKey)> = due
@@ -274,12 +275,12 @@ impl AntiEntropy {
         &mut self,
         cx: &mut Cx<'_>,
         id: u64,
-        act: impl FnOnce(&mut Session, &mut Cx<'_>, &mut TreeContext<'_>) -> SessionStatus,
+        act: impl FnOnce(&mut Session, &mut Cx<'_>, &mut TreesAndSharedRanges<'_>) -> SessionStatus,
     ) {
         let Some(mut session) = self.sessions.remove(&id) else {
             return;
         };
-        let mut trees = TreeContext {
+        let mut trees = TreesAndSharedRanges {
             forest: &mut self.forest,
             sections: &self.sections,
             shared_ranges: &self.shared_ranges,
@@ -356,9 +357,9 @@ impl AntiEntropy {
             }
         }
         if session.repair_seq < self.repair_seq {
-            pair.next_session_at = now + RETRY_MIN / 4;
+            pair.next_session_at = now + SESSION_RETRY_DELAY_MIN / 4;
         }
-        cx.out.event(Event::ReplicasCompared {
+        cx.out.emit_event(Event::ReplicasCompared {
             peer: session.peer,
             agreed: outcome == SessionStatus::InSync,
             moved_keys: stats.moved_keys,
@@ -431,7 +432,7 @@ impl AntiEntropy {
         if matches!(done, JobResult::Rejected(Rejection::EqualDotsDiffer)) {
             let session = self.sessions.get(&task).map(|session| session.peer);
             let from = session.or_else(|| self.responses.get(&task).map(|response| response.from));
-            cx.out.event(Event::EqualDotsDiffer {
+            cx.out.emit_event(Event::EqualDotsDiffer {
                 key: record_key.clone(),
                 from: from.unwrap_or(cx.cluster.me),
             });
@@ -452,7 +453,7 @@ impl AntiEntropy {
     pub(crate) fn on_page_scanned(
         &mut self,
         cx: &mut Cx<'_>,
-        expiry: &mut Expiry,
+        expiry: &mut ExpiryScheduler,
         recovering: usize,
         io_id: IoId,
         items: ScanResult<'_>,
@@ -466,7 +467,7 @@ impl AntiEntropy {
         if self.forest.is_waiting_for_scan(io_id) {
             return self.on_tree_scan_page(cx, expiry, recovering, io_id, items, more);
         }
-        let mut trees = TreeContext {
+        let mut trees = TreesAndSharedRanges {
             forest: &mut self.forest,
             sections: &self.sections,
             shared_ranges: &self.shared_ranges,
@@ -558,7 +559,7 @@ impl AntiEntropy {
     }
 
     /// Returns the name, current size and limit of each of anti-entropy's in-memory structures.
-    pub(crate) fn sizes_and_limits(&self) -> Vec<(&'static str, usize, usize)> {
+    pub(crate) fn structure_sizes_and_limits(&self) -> Vec<(&'static str, usize, usize)> {
         vec![
             ("tree_sessions", self.sessions.len(), 2 * SESSIONS_MAX),
             ("tree_answers", self.responses.len(), PENDING_RESPONSES_MAX),
@@ -585,7 +586,7 @@ impl AntiEntropy {
     ) -> Option<String> {
         self.are_trees_built()
             .then(|| {
-                self.forest.find_mismatch(
+                self.forest.verify_trees_against_records(
                     &cluster.context_key,
                     cluster.me,
                     objects,
@@ -603,7 +604,7 @@ impl AntiEntropy {
         objects: &[(Bytes, Bytes)],
         stored: Vec<(Bytes, Bytes)>,
     ) -> Option<String> {
-        let process_id = self.forest.next_process_to_trust_seal();
+        let process_id = self.forest.first_process_to_trust_hashes();
         let mut next = MerkleForest::new(
             &cluster.context_key,
             cluster.me,
@@ -613,7 +614,7 @@ impl AntiEntropy {
         next.restore_hash_page(&Ok(stored), false, &cluster.catalogue);
         next.is_built()
             .then(|| {
-                next.find_mismatch(
+                next.verify_trees_against_records(
                     &cluster.context_key,
                     cluster.me,
                     objects,
@@ -625,6 +626,6 @@ impl AntiEntropy {
 
     /// True if the Merkle trees cover all stored records.
     pub(crate) fn are_trees_built(&self) -> bool {
-        self.forest.is_up_to_date()
+        self.forest.are_all_leaves_current()
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::{
     effect::observability_event::Event,
-    replica::{Caller, Corruption, Job},
+    replica::{Corruption, Job, JobRequester},
     runtime::{context::Cx, operation_table::Operations},
     serve::{get::quorum_read::ReadOp, strong::corruption_recovery::RecoveryOp},
     storage::lost_range::is_in_lost_range,
@@ -42,18 +42,18 @@ pub(crate) fn recover(
         return;
     }
     if is_hint || matches!(corruption, Corruption::Unreadable(_)) {
-        totals.found += u64::from(!cx.replica.is_unrecoverable(record_key));
+        totals.found += u64::from(!cx.replica.is_key_unrecoverable(record_key));
         // A lost range (gap) is reported once instead of per key, because it may contain any number of keys.
         if is_hint || !is_in_lost_range(&cx.cluster.gaps, record_key.bucket, record_key.token) {
-            cx.out.event(Event::CorruptRecord {
+            cx.out.emit_event(Event::CorruptRecord {
                 key: record_key.clone(),
             });
         }
-    } else if cx.replica.is_unrecoverable(record_key) {
+    } else if cx.replica.is_key_unrecoverable(record_key) {
         let job = Job::EndRecovery {
             deletes_unreadable: false,
         };
-        return cx.submit_job_for(Caller::Nobody, record_key, job);
+        return cx.submit_replica_job_for(JobRequester::Nobody, record_key, job);
     }
     // If too many recoveries are running, skip this one. The next access to the key tries again.
     if is_hint

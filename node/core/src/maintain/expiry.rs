@@ -29,31 +29,38 @@ use quorate_gossip::Instant;
 use quorate_wire::Limit;
 
 use self::{
-    cleanup_rules::{due_cutoff_second, is_responsible, is_strong_key, pending_maintenance},
+    cleanup_rules::{
+        cleanup_needed_by_record, due_cutoff_second, is_cleanup_this_nodes_job, is_strong_key,
+    },
     due_work_backfill::{Backfill, PAGE_BYTES},
     due_work_cursor::DueCursor,
 };
 use super::gc::{self, queue::GcQueue};
 use crate::{
     effect::internal_message::InternalEvent,
-    model::key::successor,
-    replica::{Caller, Job, JobResult, LocalRecord, RecordChange, RecordWrite, Rejection},
+    model::key::next_store_key,
+    replica::{
+        CompletedRecordWrite, Job, JobRequester, JobResult, LocalRecord, PendingRecordWrite,
+        Rejection,
+    },
     runtime::{
         background_throttle::BackgroundJob,
         context::Cx,
-        derived_tables::{BACKOFF, DerivedTable, MaintenanceStep, MaintenanceTrigger},
+        derived_tables::{
+            BLOCKED_MAINTENANCE_BACKOFF, DerivedTable, MaintenanceTrigger, NextMaintenanceStep,
+        },
     },
     storage::{
         RecordKey, ScanBounds, Table, Write,
-        expiry_gc_schedule::{self, DueWork, DueWorkKind},
-        lost_range::RecordLoss,
+        expiry_gc_schedule::{self, ScheduledTask, ScheduledTaskKind},
+        lost_range::RecordLossEvent,
     },
 };
 
 /// A scan stops after skipping about this many of the storage engine's deletion markers.
 const SKIPPED_ENGINE_DELETES_MAX: usize = 16_384;
 /// How often an idle task checks whether work is due. The check does not read the store.
-const TICK: Duration = Duration::from_secs(1);
+const DUE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause before an expiry is tried again.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// How long a step waits for the Paxos rounds that expire its strong keys.
@@ -68,9 +75,9 @@ const ROWS_TO_VERIFY_MAX: usize = 4_096;
 
 /// The kinds of background work. They take turns, one page at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum ExpiryTask {
+enum ExpiryTaskKind {
     /// Processes the rows of this kind that are due.
-    ProcessDue(DueWorkKind),
+    ProcessDue(ScheduledTaskKind),
     Sweep,
     Backfill,
     /// Restores the due-work row of an overdue record that the scrub has found, if the row is missing.
@@ -87,11 +94,11 @@ struct StaleRowSweep {
 
 /// The work on one page, or on several if expiry is overdue.
 #[derive(Debug)]
-struct ExpiryStep {
-    task: ExpiryTask,
+struct PageWorkInProgress {
+    task: ExpiryTaskKind,
     started_at: Instant,
-    /// The rows whose records are being read. Each job's [`Caller`] holds an index into this list.
-    rows: Vec<DueWork>,
+    /// The rows whose records are being read. Each job's [`JobRequester`] holds an index into this list.
+    rows: Vec<ScheduledTask>,
     pages: usize,
     pending_jobs: usize,
     is_disk_full: bool,
@@ -103,12 +110,12 @@ struct ExpiryStep {
 
 /// The table of due work, and its workers.
 #[derive(Debug)]
-pub(crate) struct Expiry {
-    /// In the order of [`DueWorkKind::ALL`].
+pub(crate) struct ExpiryScheduler {
+    /// In the order of [`ScheduledTaskKind::ALL`].
     cursors: [DueCursor; 3],
     /// When each task may take its next step.
-    schedule: LiteMap<ExpiryTask, Instant>,
-    step: Option<ExpiryStep>,
+    schedule: LiteMap<ExpiryTaskKind, Instant>,
+    step: Option<PageWorkInProgress>,
     backfill: Backfill,
     sweep: Option<StaleRowSweep>,
     /// True if another sweep must follow the one in progress.
@@ -120,7 +127,7 @@ pub(crate) struct Expiry {
     pub(crate) gc_has_capacity: bool,
 }
 
-impl DerivedTable for Expiry {
+impl DerivedTable for ExpiryScheduler {
     fn configure(&mut self, cx: &Cx<'_>) {
         self.backfill.configure(cx.cluster);
         // This node may now be responsible for rows that it skipped because they had another first owner.
@@ -128,11 +135,11 @@ impl DerivedTable for Expiry {
     }
 
     /// Writes the due-work rows of the record's new state, and deletes the rows of its earlier states.
-    fn stage_rows(&mut self, cx: &Cx<'_>, write: RecordWrite<'_>, batch: &mut Vec<Write>) {
-        let new = pending_maintenance(cx.cluster, write.key, write.new);
+    fn stage_rows(&mut self, cx: &Cx<'_>, write: PendingRecordWrite<'_>, batch: &mut Vec<Write>) {
+        let new = cleanup_needed_by_record(cx.cluster, write.key, write.new);
         let mut deleted = BTreeSet::new();
         for state in write.possible_prior_states() {
-            for old in pending_maintenance(cx.cluster, write.key, state) {
+            for old in cleanup_needed_by_record(cx.cluster, write.key, state) {
                 if !new.contains(&old) && deleted.insert(old) {
                     batch.push(expiry_gc_schedule::delete_row(old.row_key(write.key)));
                 }
@@ -150,18 +157,19 @@ impl DerivedTable for Expiry {
         }
     }
 
-    fn on_write_finished(&mut self, cx: &Cx<'_>, change: Option<&RecordChange>) {
-        let Some(RecordChange { location, old, new }) = change else {
+    fn on_write_finished(&mut self, cx: &Cx<'_>, change: Option<&CompletedRecordWrite>) {
+        let Some(CompletedRecordWrite { location, old, new }) = change else {
             return;
         };
         let key = &location.key;
-        for work in pending_maintenance(cx.cluster, key, new) {
+        for work in cleanup_needed_by_record(cx.cluster, key, new) {
             // Rewind only after the write has completed, when a scan can see the row.
-            self.cursor(work.kind).rewind_to(work.unix_second);
-            self.count_tombstone(work, key, 1);
+            self.due_work_cursor_mut(work.kind)
+                .rewind_to(work.unix_second);
+            self.adjust_tombstone_count(work, key, 1);
         }
-        for work in pending_maintenance(cx.cluster, key, old) {
-            self.count_tombstone(work, key, -1);
+        for work in cleanup_needed_by_record(cx.cluster, key, old) {
+            self.adjust_tombstone_count(work, key, -1);
         }
         if let Some(step) = &mut self.step
             && new
@@ -172,13 +180,13 @@ impl DerivedTable for Expiry {
         }
     }
 
-    fn invalidate(&mut self, _cx: &Cx<'_>, _loss: RecordLoss) {
+    fn invalidate(&mut self, _cx: &Cx<'_>, _loss: RecordLossEvent) {
         self.backfill.invalidate();
         self.must_sweep = true;
         self.rewind_cursors();
     }
 
-    fn invalidate_on_disk(&self, loss: RecordLoss) -> Option<Write> {
+    fn invalidate_on_disk(&self, loss: RecordLossEvent) -> Option<Write> {
         Some(self.backfill.invalidate_on_disk(loss))
     }
 
@@ -187,7 +195,7 @@ impl DerivedTable for Expiry {
         cx: &mut Cx<'_>,
         trigger: MaintenanceTrigger<'_>,
         _busy: Duration,
-    ) -> MaintenanceStep {
+    ) -> NextMaintenanceStep {
         let Some(mut step) = self.step.take() else {
             return self.begin_step(cx);
         };
@@ -199,14 +207,14 @@ impl DerivedTable for Expiry {
                 },
                 task,
             ) => match task {
-                ExpiryTask::ProcessDue(kind) => {
+                ExpiryTaskKind::ProcessDue(kind) => {
                     self.process_due_page(cx, &mut step, kind, page, more)
                 }
-                ExpiryTask::Sweep => self.check_page_for_stale_rows(cx, &mut step, page, more),
-                ExpiryTask::Backfill => self.backfill.on_page(cx, page, more),
-                ExpiryTask::VerifyRow => self.add_due_row_if_missing(&mut step, page),
+                ExpiryTaskKind::Sweep => self.check_page_for_stale_rows(cx, &mut step, page, more),
+                ExpiryTaskKind::Backfill => self.backfill.on_page(cx, page, more),
+                ExpiryTaskKind::VerifyRow => self.add_due_row_if_missing(&mut step, page),
             },
-            (MaintenanceTrigger::Due, ExpiryTask::ProcessDue(_) | ExpiryTask::Sweep) => {
+            (MaintenanceTrigger::Due, ExpiryTaskKind::ProcessDue(_) | ExpiryTaskKind::Sweep) => {
                 step.end_step_if_jobs_done(cx.now.mono)
             }
             // A later page has failed. The next step reads it again.
@@ -215,7 +223,7 @@ impl DerivedTable for Expiry {
             }
             (MaintenanceTrigger::Written, _) => {
                 self.end_step(cx, &step);
-                return MaintenanceStep::Wait(Duration::ZERO);
+                return NextMaintenanceStep::Wait(Duration::ZERO);
             }
             // A page is corrupt, its read was abandoned, or the disk is full.
             (
@@ -224,8 +232,9 @@ impl DerivedTable for Expiry {
                 | MaintenanceTrigger::Rejected,
                 task,
             ) => {
-                self.schedule.insert(task, cx.now.mono + BACKOFF);
-                return MaintenanceStep::Wait(Duration::ZERO);
+                self.schedule
+                    .insert(task, cx.now.mono + BLOCKED_MAINTENANCE_BACKOFF);
+                return NextMaintenanceStep::Wait(Duration::ZERO);
             }
         };
         self.step = Some(step);
@@ -233,24 +242,26 @@ impl DerivedTable for Expiry {
     }
 }
 
-impl Expiry {
+impl ExpiryScheduler {
     /// `built` is the stored value of [`expiry_gc_schedule::META_BUILD_STATE_KEY`].
     pub(crate) fn new(built: Option<&Bytes>, now: Instant) -> Self {
-        let tasks = DueWorkKind::ALL.map(ExpiryTask::ProcessDue).into_iter();
+        let tasks = ScheduledTaskKind::ALL
+            .map(ExpiryTaskKind::ProcessDue)
+            .into_iter();
         let tasks = tasks.chain([
-            ExpiryTask::Sweep,
-            ExpiryTask::Backfill,
-            ExpiryTask::VerifyRow,
+            ExpiryTaskKind::Sweep,
+            ExpiryTaskKind::Backfill,
+            ExpiryTaskKind::VerifyRow,
         ]);
         // A new process sweeps only the tombstones, to count them.
-        let from = DueWork {
-            kind: DueWorkKind::Tombstone,
+        let from = ScheduledTask {
+            kind: ScheduledTaskKind::Tombstone,
             unix_second: 0,
         }
         .row_key_prefix();
         Self {
             cursors: <_>::default(),
-            schedule: tasks.map(|task| (task, now + TICK)).collect(),
+            schedule: tasks.map(|task| (task, now + DUE_CHECK_INTERVAL)).collect(),
             step: None,
             backfill: Backfill::new(built),
             sweep: Some(StaleRowSweep {
@@ -270,21 +281,21 @@ impl Expiry {
     }
 
     /// True while a pass removes expired values.
-    pub(crate) const fn is_expiring(&self) -> bool {
-        self.cursors[DueWorkKind::Expiry as usize]
+    pub(crate) const fn is_expiry_pass_running(&self) -> bool {
+        self.cursors[ScheduledTaskKind::Expiry as usize]
             .remaining
             .is_some()
     }
 
     /// Checks a record that the scrub has read. If its cleanup is overdue, its due-work row may be missing.
-    pub(crate) fn check_overdue_cleanup(
+    pub(crate) fn verify_due_row_if_overdue(
         &mut self,
         cx: &Cx<'_>,
         key: &RecordKey,
         local_state: &LocalRecord,
     ) {
-        for work in pending_maintenance(cx.cluster, key, local_state) {
-            if (work.kind == DueWorkKind::Compaction || is_overdue(cx, work))
+        for work in cleanup_needed_by_record(cx.cluster, key, local_state) {
+            if (work.kind == ScheduledTaskKind::Compaction || is_overdue(cx, work))
                 && self.rows_to_verify.len() < ROWS_TO_VERIFY_MAX
             {
                 self.rows_to_verify.push_back((
@@ -323,7 +334,7 @@ impl Expiry {
                 local_state
             }
             // Drop the row of a lost record. If the record is replaced, that write adds new rows.
-            JobResult::Read(LocalRecord::Unreadable) if cx.replica.is_unrecoverable(key) => {
+            JobResult::Read(LocalRecord::Unreadable) if cx.replica.is_key_unrecoverable(key) => {
                 LocalRecord::Absent
             }
             JobResult::Read(LocalRecord::Unreadable)
@@ -332,7 +343,7 @@ impl Expiry {
             | JobResult::GcStarted(_)
             | JobResult::Strong(_) => return self.retry_row_later(cx, work),
         };
-        if !pending_maintenance(cx.cluster, key, &local_state).contains(&work) {
+        if !cleanup_needed_by_record(cx.cluster, key, &local_state).contains(&work) {
             // An in-flight write may have added the row. Later writes remove it from `stale_rows`.
             if cx.replica.has_write_in_flight(key) {
                 return self.retry_row_later(cx, work);
@@ -341,12 +352,16 @@ impl Expiry {
             return;
         }
         match step.task {
-            ExpiryTask::ProcessDue(DueWorkKind::Expiry) if is_strong_key(cx.cluster, key) => {
+            ExpiryTaskKind::ProcessDue(ScheduledTaskKind::Expiry)
+                if is_strong_key(cx.cluster, key) =>
+            {
                 step.awaiting_paxos.insert(key.clone());
                 cx.out
-                    .emit_internal(InternalEvent::NeedsPaxosRound(key.clone()));
+                    .emit_internal_event(InternalEvent::NeedsPaxosRound(key.clone()));
             }
-            ExpiryTask::ProcessDue(DueWorkKind::Compaction | DueWorkKind::Tombstone) => {
+            ExpiryTaskKind::ProcessDue(
+                ScheduledTaskKind::Compaction | ScheduledTaskKind::Tombstone,
+            ) => {
                 if let Some(proposal) = local_state
                     .version_set()
                     .and_then(|state| gc::gc_action_to_propose(cx, key, state))
@@ -356,14 +371,14 @@ impl Expiry {
                 // Check the row again later, because an owner may vote against the GC round.
                 self.retry_row_later(cx, work);
             }
-            ExpiryTask::ProcessDue(DueWorkKind::Expiry)
-            | ExpiryTask::Sweep
-            | ExpiryTask::Backfill
-            | ExpiryTask::VerifyRow => {}
+            ExpiryTaskKind::ProcessDue(ScheduledTaskKind::Expiry)
+            | ExpiryTaskKind::Sweep
+            | ExpiryTaskKind::Backfill
+            | ExpiryTaskKind::VerifyRow => {}
         }
     }
 
-    const fn cursor(&mut self, kind: DueWorkKind) -> &mut DueCursor {
+    const fn due_work_cursor_mut(&mut self, kind: ScheduledTaskKind) -> &mut DueCursor {
         &mut self.cursors[kind as usize]
     }
 
@@ -374,18 +389,18 @@ impl Expiry {
     }
 
     /// Makes a later pass read a row again, if it is still there.
-    fn retry_row_later(&mut self, cx: &Cx<'_>, work: DueWork) {
-        let pause = if work.kind == DueWorkKind::Expiry {
+    fn retry_row_later(&mut self, cx: &Cx<'_>, work: ScheduledTask) {
+        let pause = if work.kind == ScheduledTaskKind::Expiry {
             RETRY_DELAY
         } else {
             Duration::ZERO
         };
-        self.cursor(work.kind)
+        self.due_work_cursor_mut(work.kind)
             .schedule_rewind(work.unix_second, cx.now.mono, pause);
     }
 
-    fn count_tombstone(&mut self, work: DueWork, key: &RecordKey, change: i64) {
-        if work.kind != DueWorkKind::Tombstone {
+    fn adjust_tombstone_count(&mut self, work: ScheduledTask, key: &RecordKey, change: i64) {
+        if work.kind != ScheduledTaskKind::Tombstone {
             return;
         }
         self.tombstones = self.tombstones.saturating_add_signed(change);
@@ -399,15 +414,15 @@ impl Expiry {
     }
 
     /// Begins a step of the task that has waited longest, or waits until one is due.
-    fn begin_step(&mut self, cx: &Cx<'_>) -> MaintenanceStep {
+    fn begin_step(&mut self, cx: &Cx<'_>) -> NextMaintenanceStep {
         let now = cx.now.mono;
         while let Some((at, task)) = self.schedule.iter().map(|(task, at)| (*at, *task)).min() {
             if now < at {
-                return MaintenanceStep::Wait(at.since(now));
+                return NextMaintenanceStep::Wait(at.since(now));
             }
-            self.schedule.insert(task, now + TICK);
-            if let Some(command) = self.first_store_command(cx, task) {
-                self.step = Some(ExpiryStep {
+            self.schedule.insert(task, now + DUE_CHECK_INTERVAL);
+            if let Some(command) = self.store_command_to_begin_step(cx, task) {
+                self.step = Some(PageWorkInProgress {
                     task,
                     started_at: now,
                     rows: Vec::new(),
@@ -420,89 +435,96 @@ impl Expiry {
                 return command;
             }
         }
-        MaintenanceStep::Idle
+        NextMaintenanceStep::Idle
     }
 
     /// Returns the store command with which a task's next step begins. `None` if it has no work.
-    fn first_store_command(&mut self, cx: &Cx<'_>, task: ExpiryTask) -> Option<MaintenanceStep> {
+    fn store_command_to_begin_step(
+        &mut self,
+        cx: &Cx<'_>,
+        task: ExpiryTaskKind,
+    ) -> Option<NextMaintenanceStep> {
         let (start, end) = match task {
-            ExpiryTask::ProcessDue(DueWorkKind::Compaction | DueWorkKind::Tombstone)
-                if !self.gc_has_capacity =>
-            {
+            ExpiryTaskKind::ProcessDue(
+                ScheduledTaskKind::Compaction | ScheduledTaskKind::Tombstone,
+            ) if !self.gc_has_capacity => {
                 return None;
             }
-            ExpiryTask::ProcessDue(kind) => {
-                let range =
-                    self.cursor(kind)
-                        .next_range(kind, due_cutoff_second(cx, kind), cx.now.mono)?;
+            ExpiryTaskKind::ProcessDue(kind) => {
+                let range = self.due_work_cursor_mut(kind).next_range(
+                    kind,
+                    due_cutoff_second(cx, kind),
+                    cx.now.mono,
+                )?;
                 (range.start, range.end)
             }
-            ExpiryTask::Sweep => {
+            ExpiryTaskKind::Sweep => {
                 if self.sweep.is_none() && std::mem::take(&mut self.must_sweep) {
                     self.sweep = Some(StaleRowSweep::default());
                 }
                 (self.sweep.as_ref()?.from.clone(), Bytes::new())
             }
-            ExpiryTask::Backfill => return self.backfill.next_step(cx),
-            ExpiryTask::VerifyRow => self
+            ExpiryTaskKind::Backfill => return self.backfill.next_step(cx),
+            ExpiryTaskKind::VerifyRow => self
                 .rows_to_verify
                 .front()
-                .map(|(row, _)| (row.clone(), successor(row)))?,
+                .map(|(row, _)| (row.clone(), next_store_key(row)))?,
         };
         let bounds = ScanBounds {
-            delete_markers_max: (task != ExpiryTask::VerifyRow)
+            delete_markers_max: (task != ExpiryTaskKind::VerifyRow)
                 .then_some(SKIPPED_ENGINE_DELETES_MAX),
             ..ScanBounds::new(start, end, cx.limits.keys_per_job_group(), PAGE_BYTES)
         };
-        Some(MaintenanceStep::Scan(Table::DueWork, bounds))
+        Some(NextMaintenanceStep::Scan(Table::DueWork, bounds))
     }
 
     /// Processes the due rows of a page. Their records share one store read and one write.
     fn process_due_page(
         &mut self,
         cx: &mut Cx<'_>,
-        step: &mut ExpiryStep,
-        kind: DueWorkKind,
+        step: &mut PageWorkInProgress,
+        kind: ScheduledTaskKind,
         page: &[(Bytes, Bytes)],
         more: bool,
-    ) -> MaintenanceStep {
+    ) -> NextMaintenanceStep {
         let horizon = due_cutoff_second(cx, kind);
         let before_ms = cx.time_lower_bound_ms().unwrap_or(0);
         let (rows, mut next) = parse_due_work_page(page, more);
-        let is_late = |(work, key): &(DueWork, RecordKey)| {
+        let is_late = |(work, key): &(ScheduledTask, RecordKey)| {
             is_overdue(cx, *work) && !is_strong_key(cx.cluster, key)
         };
-        let is_behind = kind == DueWorkKind::Expiry && rows.iter().all(is_late);
+        let is_behind = kind == ScheduledTaskKind::Expiry && rows.iter().all(is_late);
         cx.batch_replica_jobs(|cx| {
             for (work, key) in rows {
                 if horizon <= work.unix_second {
-                    self.cursor(kind).rewind_to(work.unix_second);
+                    self.due_work_cursor_mut(kind).rewind_to(work.unix_second);
                     next = None;
                     break;
                 }
-                let needs_paxos = kind == DueWorkKind::Expiry && is_strong_key(cx.cluster, &key);
+                let needs_paxos =
+                    kind == ScheduledTaskKind::Expiry && is_strong_key(cx.cluster, &key);
                 if needs_paxos {
                     // Check the row again later, because the Paxos round or its proposer may fail.
                     self.retry_row_later(cx, work);
                 }
-                if is_responsible(cx.cluster, kind, &key) {
+                if is_cleanup_this_nodes_job(cx.cluster, kind, &key) {
                     step.submit_row_job(cx, work, &key, Job::Read);
-                    if kind == DueWorkKind::Expiry && !needs_paxos {
+                    if kind == ScheduledTaskKind::Expiry && !needs_paxos {
                         step.submit_row_job(cx, work, &key, Job::Expire { before_ms });
                     }
                 }
             }
         });
-        match (&mut self.cursor(kind).remaining, next) {
+        match (&mut self.due_work_cursor_mut(kind).remaining, next) {
             (Some(range), Some(next)) => range.start = next,
             (pass, _) => *pass = None,
         }
         step.pages += 1;
         if is_behind
-            && self.is_expiring()
+            && self.is_expiry_pass_running()
             && step.pages < OVERDUE_PAGES_MAX
             && step.pending_jobs < cx.limits.replica_keys_max / 8
-            && let Some(scan) = self.first_store_command(cx, step.task)
+            && let Some(scan) = self.store_command_to_begin_step(cx, step.task)
         {
             return scan;
         }
@@ -513,15 +535,15 @@ impl Expiry {
     fn check_page_for_stale_rows(
         &mut self,
         cx: &mut Cx<'_>,
-        step: &mut ExpiryStep,
+        step: &mut PageWorkInProgress,
         page: &[(Bytes, Bytes)],
         more: bool,
-    ) -> MaintenanceStep {
+    ) -> NextMaintenanceStep {
         let (rows, next) = parse_due_work_page(page, more);
         let mut tombstones = self.sweep.take().map_or(0, |sweep| sweep.tombstones);
         cx.batch_replica_jobs(|cx| {
             for (work, key) in rows {
-                tombstones += u64::from(work.kind == DueWorkKind::Tombstone);
+                tombstones += u64::from(work.kind == ScheduledTaskKind::Tombstone);
                 if work.unix_second < due_cutoff_second(cx, work.kind)
                     || !cx.cluster.is_owned_here(&key)
                 {
@@ -538,71 +560,80 @@ impl Expiry {
 
     fn add_due_row_if_missing(
         &mut self,
-        step: &mut ExpiryStep,
+        step: &mut PageWorkInProgress,
         page: &[(Bytes, Bytes)],
-    ) -> MaintenanceStep {
+    ) -> NextMaintenanceStep {
         let mut batch = Vec::new();
         if let Some((row, record_bytes)) =
             self.rows_to_verify.pop_front().filter(|_| page.is_empty())
         {
             step.rows
-                .extend(DueWork::parse_row_key(&row).map(|(work, _)| work));
+                .extend(ScheduledTask::parse_row_key(&row).map(|(work, _)| work));
             batch.push(expiry_gc_schedule::put_row(row, record_bytes));
         }
-        MaintenanceStep::Write(batch)
+        NextMaintenanceStep::Write(batch)
     }
 
     /// Handles the completion of a step's write, and schedules the task's next step.
-    fn end_step(&mut self, cx: &mut Cx<'_>, step: &ExpiryStep) {
-        if step.task == ExpiryTask::Backfill && self.backfill.on_written() {
+    fn end_step(&mut self, cx: &mut Cx<'_>, step: &PageWorkInProgress) {
+        if step.task == ExpiryTaskKind::Backfill && self.backfill.on_written() {
             self.rewind_cursors();
         }
-        if let (ExpiryTask::VerifyRow, Some(added)) = (step.task, step.rows.first()) {
-            self.cursor(added.kind).rewind_to(added.unix_second);
+        if let (ExpiryTaskKind::VerifyRow, Some(added)) = (step.task, step.rows.first()) {
+            self.due_work_cursor_mut(added.kind)
+                .rewind_to(added.unix_second);
         }
-        for (work, key) in step.stale_rows.iter().filter_map(DueWork::parse_row_key) {
-            self.count_tombstone(work, &key, -1);
+        for (work, key) in step
+            .stale_rows
+            .iter()
+            .filter_map(ScheduledTask::parse_row_key)
+        {
+            self.adjust_tombstone_count(work, &key, -1);
         }
         let took = cx.now.mono.since(step.started_at);
         let governed = cx.governor.pause_after_step(BackgroundJob::Expiry, took);
         let is_late = step.rows.first().is_some_and(|work| is_overdue(cx, *work));
         let pause = match step.task {
-            ExpiryTask::ProcessDue(DueWorkKind::Expiry)
-                if !self.is_expiring() || step.is_disk_full =>
+            ExpiryTaskKind::ProcessDue(ScheduledTaskKind::Expiry)
+                if !self.is_expiry_pass_running() || step.is_disk_full =>
             {
-                TICK
+                DUE_CHECK_INTERVAL
             }
             // Each GC round costs a disk sync on all members, so let candidates accumulate first.
-            ExpiryTask::ProcessDue(kind) if self.cursor(kind).remaining.is_none() => {
+            ExpiryTaskKind::ProcessDue(kind)
+                if self.due_work_cursor_mut(kind).remaining.is_none() =>
+            {
                 cx.limits.gc_interval
             }
             // Overdue expiry is not throttled: it must keep up with clients' writes under any load.
-            ExpiryTask::ProcessDue(DueWorkKind::Expiry) if is_late => Duration::ZERO,
-            ExpiryTask::ProcessDue(_) => governed.min(took * 3),
-            ExpiryTask::Sweep | ExpiryTask::Backfill | ExpiryTask::VerifyRow => {
-                governed.max(took.min(TICK))
+            ExpiryTaskKind::ProcessDue(ScheduledTaskKind::Expiry) if is_late => Duration::ZERO,
+            ExpiryTaskKind::ProcessDue(_) => governed.min(took * 3),
+            ExpiryTaskKind::Sweep | ExpiryTaskKind::Backfill | ExpiryTaskKind::VerifyRow => {
+                governed.max(took.min(DUE_CHECK_INTERVAL))
             }
         };
         self.schedule.insert(step.task, cx.now.mono + pause);
     }
 }
 
-impl ExpiryStep {
-    fn submit_row_job(&mut self, cx: &mut Cx<'_>, work: DueWork, key: &RecordKey, job: Job) {
-        cx.submit_job_for(Caller::Expiry(self.rows.len()), key, job);
+impl PageWorkInProgress {
+    fn submit_row_job(&mut self, cx: &mut Cx<'_>, work: ScheduledTask, key: &RecordKey, job: Job) {
+        cx.submit_replica_job_for(JobRequester::Expiry(self.rows.len()), key, job);
         self.rows.push(work);
         self.pending_jobs += 1;
     }
 
     /// Waits for the jobs and Paxos rounds, and then deletes the stale rows.
-    fn end_step_if_jobs_done(&self, now: Instant) -> MaintenanceStep {
+    fn end_step_if_jobs_done(&self, now: Instant) -> NextMaintenanceStep {
         let took = now.since(self.started_at);
         if self.pending_jobs > 0
             || (!self.awaiting_paxos.is_empty() && took < STRONG_EXPIRY_TIMEOUT)
         {
-            return MaintenanceStep::Wait((took / 4).clamp(Duration::from_millis(1), TICK));
+            return NextMaintenanceStep::Wait(
+                (took / 4).clamp(Duration::from_millis(1), DUE_CHECK_INTERVAL),
+            );
         }
-        MaintenanceStep::Write(
+        NextMaintenanceStep::Write(
             self.stale_rows
                 .iter()
                 .cloned()
@@ -612,7 +643,7 @@ impl ExpiryStep {
     }
 }
 
-fn is_overdue(cx: &Cx<'_>, work: DueWork) -> bool {
+fn is_overdue(cx: &Cx<'_>, work: ScheduledTask) -> bool {
     work.unix_second.saturating_add(OVERDUE_SECONDS) < due_cutoff_second(cx, work.kind)
 }
 
@@ -620,7 +651,7 @@ fn is_overdue(cx: &Cx<'_>, work: DueWork) -> bool {
 fn parse_due_work_page(
     page: &[(Bytes, Bytes)],
     more: bool,
-) -> (Vec<(DueWork, RecordKey)>, Option<Bytes>) {
+) -> (Vec<(ScheduledTask, RecordKey)>, Option<Bytes>) {
     let mut rows = Vec::new();
     let mut bytes = 0;
     // An entry with an empty value is not a row. It only marks the scan's position.
@@ -629,13 +660,13 @@ fn parse_due_work_page(
             return (rows, Some(row.clone()));
         }
         bytes += expiry_gc_schedule::parse_record_size(value);
-        rows.extend(DueWork::parse_row_key(row));
+        rows.extend(ScheduledTask::parse_row_key(row));
     }
     (
         rows,
         page.last()
             .filter(|_| more)
-            .map(|(last, _)| successor(last)),
+            .map(|(last, _)| next_store_key(last)),
     )
 }
 

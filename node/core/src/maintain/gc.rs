@@ -105,7 +105,7 @@ pub(crate) use self::{
         tombstone_cutoff_ms,
     },
     queue::CANDIDATES_MAX,
-    round::TombstoneGc,
+    round::TombstoneGcInitiator,
 };
 
 #[cfg(test)]

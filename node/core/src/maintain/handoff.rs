@@ -28,7 +28,7 @@ use quorate_wire::Limit;
 use self::compare_digests::DigestComparison;
 use crate::{
     cluster::Cluster,
-    effect::internal_message::{HandoffOutcome, HandoffResult, InternalEvent, OperationNotice},
+    effect::internal_message::{HandoffOutcome, HandoffResult, InternalEvent, LocalResultNotice},
     message::{
         WriteAck,
         handoff::{Handoff, HandoffRecord},
@@ -39,7 +39,7 @@ use crate::{
         versions::{VersionSet, VersionVector},
     },
     replica::{
-        Caller, Job, JobResult, LocalRecord, Location, OpHandle, Rejection, StoredRecord,
+        Job, JobRequester, JobResult, LocalRecord, Location, OpHandle, Rejection, StoredRecord,
         absent_key_tracking::RangeWriteTracker, merkle_hash::RecordHasher,
     },
     runtime::{
@@ -63,7 +63,7 @@ const CLEANUP_STEP_TIMEOUT: Duration = Duration::from_secs(10);
 /// intended replica, if it owns the key both before and after the current ring change. Otherwise it is every
 /// owner that was not declared dead. Empty if the bucket was dropped; `None` if the copy has to wait, because
 /// no recipient is known.
-pub(crate) fn recipients(
+pub(crate) fn required_recipients(
     cluster: &Cluster,
     key: &RecordKey,
     hint_for: Option<NodeId>,
@@ -94,8 +94,8 @@ pub(crate) fn record_hash(cluster: &Cluster, key: &RecordKey, record: &[u8]) -> 
 pub(crate) struct HandoffOp {
     handle: OpHandle,
     hint_for: Option<NodeId>,
-    copies: Vec<LocalCopy>,
-    step: HandoffStep,
+    copies: Vec<RecordBeingHandedOff>,
+    step: HandoffPhase,
     /// The number of local reads or removals that have not ended.
     pending_jobs: usize,
     /// Tracks writes to the records since they were scanned. `None` for hints.
@@ -109,7 +109,7 @@ pub(crate) struct HandoffOp {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum HandoffStep {
+enum HandoffPhase {
     Reading,
     Comparing,
     Sending,
@@ -118,7 +118,7 @@ enum HandoffStep {
 
 /// This node's copy of one record of the batch.
 #[derive(Debug)]
-struct LocalCopy {
+struct RecordBeingHandedOff {
     /// The replica deletes the copy only if it still has these bytes.
     snapshot: HandoffRecord,
     /// The decoded record, whose versions each receipt must confirm.
@@ -186,7 +186,7 @@ impl HandoffOp {
         hint_for: Option<NodeId>,
     ) -> Self {
         let handle = cx.out.new_op_handle();
-        let copy = |snapshot| LocalCopy {
+        let copy = |snapshot| RecordBeingHandedOff {
             snapshot,
             decoded: LocalRecord::Absent,
             recipients: Vec::new(),
@@ -197,7 +197,7 @@ impl HandoffOp {
             handle,
             hint_for,
             copies: records.map(copy).collect(),
-            step: HandoffStep::Reading,
+            step: HandoffPhase::Reading,
             pending_jobs: 0,
             range_tracker: None,
             comparison: DigestComparison::new(handle),
@@ -218,22 +218,22 @@ impl HandoffOp {
 
     /// Advances through the steps until one has to wait.
     fn advance(&mut self, cx: &mut Cx<'_>) -> Flow {
-        if self.step == HandoffStep::Reading && self.pending_jobs == 0 {
+        if self.step == HandoffPhase::Reading && self.pending_jobs == 0 {
             self.begin_digest_comparison(cx);
         }
-        if self.step == HandoffStep::Comparing && self.comparison.calls.is_complete() {
+        if self.step == HandoffPhase::Comparing && self.comparison.calls.is_complete() {
             self.send_records(cx);
         }
-        if self.step == HandoffStep::Sending && !self.awaits_receipts() {
+        if self.step == HandoffPhase::Sending && !self.awaits_recipient_acks() {
             self.remove_local_copies(cx);
         }
-        if self.step == HandoffStep::Removing && self.pending_jobs == 0 {
+        if self.step == HandoffPhase::Removing && self.pending_jobs == 0 {
             return self.end(cx);
         }
         self.wait_for_next_timeout()
     }
 
-    fn begin_step(&mut self, cx: &Cx<'_>, step: HandoffStep) {
+    fn begin_step(&mut self, cx: &Cx<'_>, step: HandoffPhase) {
         assert_eq!(
             self.pending_jobs, 0,
             "a step begins after the last one's jobs"
@@ -248,13 +248,13 @@ impl HandoffOp {
     fn submit_jobs(
         &mut self,
         cx: &mut Cx<'_>,
-        job: impl Fn(&mut Cx<'_>, &LocalCopy) -> Option<Job>,
+        job: impl Fn(&mut Cx<'_>, &RecordBeingHandedOff) -> Option<Job>,
     ) {
         cx.batch_replica_jobs(|cx| {
             for (number, copy) in (0..).zip(&self.copies) {
                 if let Some(job) = job(cx, copy) {
-                    cx.submit_job_for(
-                        Caller::BulkItem(self.handle, number),
+                    cx.submit_replica_job_for(
+                        JobRequester::BulkItem(self.handle, number),
                         copy.storage_location(self.hint_for),
                         job,
                     );
@@ -273,7 +273,7 @@ impl HandoffOp {
         {
             // A strong key's record may hold only this node's Paxos promise, which no owner would store.
             let has_no_versions = copy.decoded.version_set() == Some(&VersionSet::new());
-            match recipients(cx.cluster, &copy.snapshot.key, self.hint_for) {
+            match required_recipients(cx.cluster, &copy.snapshot.key, self.hint_for) {
                 None => copy.disposition = Some(LocalCopyAction::Keep(HandoffOutcome::Interrupted)),
                 Some(nodes) if nodes.is_empty() || has_no_versions => {
                     copy.disposition = Some(LocalCopyAction::Delete(HandoffOutcome::Discarded));
@@ -291,7 +291,7 @@ impl HandoffOp {
                 .map(|copy| (&copy.snapshot, &copy.recipients[..]));
             self.comparison.begin(cx, batch);
         }
-        self.begin_step(cx, HandoffStep::Comparing);
+        self.begin_step(cx, HandoffPhase::Comparing);
     }
 
     fn on_digest_reply(&mut self, cx: &mut Cx<'_>, reply: Reply) {
@@ -319,13 +319,13 @@ impl HandoffOp {
             self.receipts.call(cx, node, Handoff { records });
         }
         self.receipts
-            .set_timer(cx, ResendTimer::new(cx.limits.replica_timeout_max / 2));
-        self.begin_step(cx, HandoffStep::Sending);
+            .start_resend_timer(cx, ResendTimer::new(cx.limits.replica_timeout_max / 2));
+        self.begin_step(cx, HandoffPhase::Sending);
     }
 
-    fn awaits_receipts(&self) -> bool {
+    fn awaits_recipient_acks(&self) -> bool {
         // After backpressure, still wait for all recipients, so that their queues drain for the next batch.
-        let awaits = |copy: &LocalCopy| {
+        let awaits = |copy: &RecordBeingHandedOff| {
             matches!(
                 copy.disposition,
                 None | Some(LocalCopyAction::Keep(HandoffOutcome::Overloaded(..)))
@@ -334,8 +334,8 @@ impl HandoffOp {
         !self.receipts.is_complete() && self.copies.iter().any(awaits)
     }
 
-    fn on_receipt(&mut self, cx: &mut Cx<'_>, reply: Reply) {
-        let Some((from, receipt)) = self.receipts.accept_reply(cx, reply) else {
+    fn on_recipient_ack(&mut self, cx: &mut Cx<'_>, reply: Reply) {
+        let Some((from, receipt)) = self.receipts.unpack_awaited_reply(cx, reply) else {
             return;
         };
         self.receipts.record_response(from, ());
@@ -351,7 +351,7 @@ impl HandoffOp {
                 .next()
                 .unwrap_or((WriteAck::Stored, VersionVector::new()));
             if copy.disposition.is_none() {
-                copy.disposition = copy.copy_action_for_verdict(cx, from, verdict, &vector);
+                copy.disposition = copy.local_copy_action_for_ack(cx, from, verdict, &vector);
             }
             if copy.disposition.is_none() {
                 copy.unconfirmed.retain(|node| *node != from);
@@ -370,7 +370,7 @@ impl HandoffOp {
                 });
         }
         self.receipts.begin_next_round();
-        self.begin_step(cx, HandoffStep::Removing);
+        self.begin_step(cx, HandoffPhase::Removing);
         let tracker = self.range_tracker.take();
         self.submit_jobs(cx, |cx, copy| match copy.disposition.as_ref()? {
             LocalCopyAction::Keep(_) => None,
@@ -381,13 +381,15 @@ impl HandoffOp {
                 );
                 let unchanged = tracker
                     .as_ref()
-                    .and_then(|tracker| copy.unchanged_scanned_record(cx, tracker));
+                    .and_then(|tracker| copy.record_if_unchanged_since_scan(cx, tracker));
                 Some(Job::DeleteIfUnchanged(
                     copy.snapshot.record.clone(),
                     unchanged,
                 ))
             }
-            LocalCopyAction::Quarantine => Some(cx.quarantine_job(copy.snapshot.record.clone())),
+            LocalCopyAction::Quarantine => {
+                Some(cx.build_quarantine_job(copy.snapshot.record.clone()))
+            }
         });
     }
 
@@ -451,19 +453,19 @@ impl HandoffOp {
             next_batch_at: cx.now.mono + cx.governor.pause_after_transfer(cx.now.mono, work),
         };
         cx.out
-            .emit_internal(InternalEvent::HandoffEnded(self.handle, end));
+            .emit_internal_event(InternalEvent::HandoffEnded(self.handle, end));
         Flow::Finished
     }
 }
 
 impl Operation for HandoffOp {
     fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
-        let is_sending = self.step == HandoffStep::Sending;
-        let is_comparing = self.step == HandoffStep::Comparing;
+        let is_sending = self.step == HandoffPhase::Sending;
+        let is_comparing = self.step == HandoffPhase::Comparing;
         match input {
             Input::Reply(reply) if is_comparing => self.on_digest_reply(cx, reply),
-            Input::Reply(reply) => self.on_receipt(cx, reply),
-            Input::Notice(OperationNotice::BulkItemDone(number, done)) => {
+            Input::Reply(reply) => self.on_recipient_ack(cx, reply),
+            Input::Notice(LocalResultNotice::BulkItemDone(number, done)) => {
                 self.on_job_done(cx, number, done)
             }
             Input::Timeout if is_comparing && cx.now.mono < self.deadline => {
@@ -486,14 +488,14 @@ impl Operation for HandoffOp {
     }
 
     fn wait_for_next_timeout(&self) -> Flow {
-        if self.step == HandoffStep::Comparing {
+        if self.step == HandoffPhase::Comparing {
             return self.comparison.calls.wait_for_next_timeout(self.deadline);
         }
         self.receipts.wait_for_next_timeout(self.deadline)
     }
 }
 
-impl LocalCopy {
+impl RecordBeingHandedOff {
     fn storage_location(&self, hint_for: Option<NodeId>) -> Location {
         Location {
             key: self.snapshot.key.clone(),
@@ -502,7 +504,7 @@ impl LocalCopy {
     }
 
     /// Returns the record if it is provably unchanged since the scan.
-    fn unchanged_scanned_record(
+    fn record_if_unchanged_since_scan(
         &self,
         cx: &mut Cx<'_>,
         tracker: &RangeWriteTracker,
@@ -517,12 +519,12 @@ impl LocalCopy {
             && cx
                 .replica
                 .range_trackers
-                .prove_unchanged(tracker, key.store_key()))
+                .is_unchanged_since_scan(tracker, key.store_key()))
         .then(|| Arc::clone(stored))
     }
 
     /// Decides what to do with the copy after a recipient's verdict. `None` if the verdict confirms it.
-    fn copy_action_for_verdict(
+    fn local_copy_action_for_ack(
         &self,
         cx: &Cx<'_>,
         from: NodeId,

@@ -34,22 +34,22 @@ use crate::{
         observability_event::Event,
         outbox::ScanPurpose,
     },
-    maintain::handoff::{self, HandoffOp, congestion::CongestionWindow, recipients},
+    maintain::handoff::{self, HandoffOp, congestion::CongestionWindow, required_recipients},
     message::hint::HintTotals,
-    model::key::successor,
-    replica::{HintSummary, OpHandle, Replica},
+    model::key::next_store_key,
+    replica::{OpHandle, OwnerHintTotals, Replica},
     runtime::{context::Cx, resend_timer::ResendTimer},
     storage::{Command, RecordKey, ScanBounds, ScanResult, Table},
 };
 
 /// Maximum number of batches in flight, across all replicas.
-const BATCHES_MAX: usize = 8;
+const BATCHES_IN_FLIGHT_MAX: usize = 8;
 /// Minimum time between two batches, which lets other work acquire the node's lock.
 const BATCH_INTERVAL: Duration = Duration::from_millis(1);
 /// How many undeliverable hints may be skipped to fill a batch: in total, and at least per replica.
 const SKIPPED_HINTS_MAX: usize = 1_024;
 const SKIPPED_PER_REPLICA_MIN: usize = 64;
-const TICK: Duration = Duration::from_millis(250);
+const DELIVERY_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Pause between checks for due hints while this node keeps none.
 const IDLE_INTERVAL: Duration = Duration::from_hours(1);
 const BACK_OFF_MIN: Duration = Duration::from_millis(200);
@@ -83,18 +83,18 @@ impl HintedHandoff {
         if now < self.next_tick {
             return;
         }
-        self.next_tick = now + TICK;
-        if !cx.replica.hint_index().is_complete() {
-            self.scan_next_page(cx);
+        self.next_tick = now + DELIVERY_CHECK_INTERVAL;
+        if !cx.replica.hint_index().has_indexed_all_hints() {
+            self.scan_next_page_for_index(cx);
         }
         let hinted: BTreeSet<NodeId> = cx.replica.hint_index().hint_target_nodes().collect();
         self.destinations.retain(|owner, _| hinted.contains(owner));
-        if hinted.is_empty() && cx.replica.hint_index().is_complete() {
+        if hinted.is_empty() && cx.replica.hint_index().has_indexed_all_hints() {
             self.next_tick = now + IDLE_INTERVAL;
         }
         if now < self.paused_until {
             self.next_tick = self.next_tick.min(self.paused_until);
-        } else if self.batches.len() < BATCHES_MAX {
+        } else if self.batches.len() < BATCHES_IN_FLIGHT_MAX {
             self.start_next_batch(cx, hinted.into_iter().collect());
         }
     }
@@ -121,13 +121,13 @@ impl HintedHandoff {
             }
             let keys = destination.choose_next_hints(cx, owner, skips_max);
             if keys.is_empty() {
-                destination.idle_until = now + TICK;
+                destination.idle_until = now + DELIVERY_CHECK_INTERVAL;
                 continue;
             }
             self.batches
                 .insert(HandoffOp::start_for_hints(cx, keys, owner), owner);
             assert!(
-                self.batches.len() <= BATCHES_MAX,
+                self.batches.len() <= BATCHES_IN_FLIGHT_MAX,
                 "batches in flight are bounded"
             );
             self.last_owner = Some(owner);
@@ -156,16 +156,16 @@ impl HintedHandoff {
             destination.backoff.reset();
             destination.last_error.clear();
         } else if !end.outcomes.contains(&HandoffOutcome::Discarded) {
-            destination.idle_until = now + TICK;
+            destination.idle_until = now + DELIVERY_CHECK_INTERVAL;
         }
         for outcome in &end.outcomes {
             match outcome {
                 HandoffOutcome::Delivered => {
-                    cx.out.event(Event::HintDelivered { owner });
+                    cx.out.emit_event(Event::HintDelivered { owner });
                     destination.delivered += 1;
                 }
                 HandoffOutcome::Interrupted | HandoffOutcome::Discarded => {}
-                HandoffOutcome::Unreadable => cx.out.event(Event::HintLost { owner }),
+                HandoffOutcome::Unreadable => cx.out.emit_event(Event::HintLost { owner }),
                 HandoffOutcome::TimedOut(node) => {
                     destination.back_off(cx, *node, "is not responding");
                 }
@@ -215,7 +215,7 @@ impl HintedHandoff {
 
     /// Schedules a check for deliveries, because a hint was stored or deleted.
     pub(crate) fn on_hints_changed(&mut self, now: Instant) {
-        self.next_tick = self.next_tick.min(now + TICK);
+        self.next_tick = self.next_tick.min(now + DELIVERY_CHECK_INTERVAL);
     }
 
     /// Resets the backoff for a replica that is up again, so that its hints are delivered soon.
@@ -230,7 +230,7 @@ impl HintedHandoff {
         }
     }
 
-    fn scan_next_page(&mut self, cx: &mut Cx<'_>) {
+    fn scan_next_page_for_index(&mut self, cx: &mut Cx<'_>) {
         if self.is_scanning {
             return;
         }
@@ -258,8 +258,8 @@ impl HintedHandoff {
         };
         match items.last() {
             Some((last, _)) if more => {
-                self.next_scan_key = successor(last);
-                self.scan_next_page(cx);
+                self.next_scan_key = next_store_key(last);
+                self.scan_next_page_for_index(cx);
             }
             Some(_) | None => self.next_tick = cx.now.mono,
         }
@@ -273,14 +273,15 @@ impl HintedHandoff {
     ) -> Vec<(NodeId, HintTotals)> {
         let all_totals = replica.hint_index().totals_by_owner();
         all_totals
-            .map(|totals| (totals.owner, self.owner_totals(cluster, totals)))
+            .map(|totals| (totals.owner, self.hint_totals_for_owner(cluster, totals)))
             .collect()
     }
 
-    fn owner_totals(&self, cluster: &Cluster, totals: HintSummary) -> HintTotals {
+    fn hint_totals_for_owner(&self, cluster: &Cluster, totals: OwnerHintTotals) -> HintTotals {
         let destination = self.destinations.get(&totals.owner);
         let oldest = totals.oldest_ms.filter(|since| *since != 0);
-        let down = cluster.config.member(totals.owner).is_some() && !cluster.reaches(totals.owner);
+        let down =
+            cluster.config.member(totals.owner).is_some() && !cluster.can_reach(totals.owner);
         let last_error = match destination {
             _ if down => format!("{} is down", cluster.node_name(totals.owner)),
             Some(destination) => destination.last_error.clone(),
@@ -340,8 +341,8 @@ impl ReplicaDeliveryState {
     /// True if another batch may start while `batches` are in flight.
     fn can_start_batch(&self, now: Instant, batches: usize) -> bool {
         // Do not wrap around while batches are in flight: that would select their hints again.
-        let has_capacity =
-            batches == 0 || (self.last_key.is_some() && batches < self.window.batches_max());
+        let has_capacity = batches == 0
+            || (self.last_key.is_some() && batches < self.window.batches_in_flight_max());
         has_capacity && self.idle_until <= now && self.backoff.is_due(now)
     }
 
@@ -352,7 +353,7 @@ impl ReplicaDeliveryState {
         owner: NodeId,
         skips_max: usize,
     ) -> Vec<RecordKey> {
-        let records_max = self.window.records_max(cx.limits);
+        let records_max = self.window.records_per_batch_max(cx.limits);
         let mut bytes = 0;
         let mut chosen = Vec::new();
         let index = cx.replica.hint_index();
@@ -366,9 +367,9 @@ impl ReplicaDeliveryState {
                 self.last_key = last;
                 return chosen;
             }
-            match recipients(cx.cluster, record_key, Some(owner)) {
+            match required_recipients(cx.cluster, record_key, Some(owner)) {
                 None => "this node does not know the bucket yet".clone_into(&mut self.last_error),
-                Some(to) => match to.iter().find(|node| !cx.cluster.reaches(**node)) {
+                Some(to) => match to.iter().find(|node| !cx.cluster.can_reach(**node)) {
                     Some(down) => blocked = Some(*down),
                     None => {
                         bytes += size;

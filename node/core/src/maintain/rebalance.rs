@@ -20,8 +20,8 @@ use quorate_ring::{ClusterConfig, Phase, RingEpoch};
 use quorate_wire::JobProgress;
 
 use self::{
-    lost_range_refill::Refill,
-    unowned_cleanup::{Cleanup, persist_cleanup_done},
+    lost_range_refill::LostRangeRefill,
+    unowned_cleanup::{UnownedCleanupPass, persist_cleanup_done},
 };
 use crate::{
     cluster::{Cluster, is_ring_member},
@@ -40,17 +40,19 @@ use crate::{
     message::ring_change::RingChangeProgress,
     model::format_gate::TRANSFER_STALLS_GATE,
     replica::{OpHandle, Replica},
-    runtime::{background_throttle::Governor, context::Cx, operation_table::Operations},
-    storage::{IoId, Unreadable, cluster_state::StoredClusterState, data_dir_identity::Identity},
+    runtime::{background_throttle::BackgroundThrottle, context::Cx, operation_table::Operations},
+    storage::{
+        IoId, UnreadableError, cluster_state::StoredClusterState, data_dir_identity::Identity,
+    },
 };
 
 /// The data that this node has yet to pull or to hand over.
 #[derive(Debug)]
 pub(crate) struct Rebalancer {
     pub(crate) transfers: TransferQueue,
-    pub(crate) refill: Refill,
+    pub(crate) refill: LostRangeRefill,
     /// `None` if this node is known to hold no records of other owners.
-    cleanup: Option<Cleanup>,
+    cleanup: Option<UnownedCleanupPass>,
     /// The epoch for which a rebuild was planned.
     rebuild_planned_for: Option<RingEpoch>,
 }
@@ -68,14 +70,14 @@ impl Rebalancer {
                 identity.uuid,
                 stored.transfer_checkpoint.as_deref(),
             ),
-            refill: Refill::default(),
-            cleanup: (!is_clean).then(Cleanup::new),
+            refill: LostRangeRefill::default(),
+            cleanup: (!is_clean).then(UnownedCleanupPass::new),
             rebuild_planned_for: None,
         }
     }
 
     /// Plans the transfers under the configuration that has just replaced `before`.
-    pub(crate) fn plan_moves(
+    pub(crate) fn plan_transfers_for_new_config(
         &mut self,
         cx: &Cx<'_>,
         operations: &mut Operations,
@@ -91,19 +93,19 @@ impl Rebalancer {
     }
 
     /// Decides whether the configuration that has just replaced `before` needs a new cleanup.
-    pub(crate) fn plan_cleanup(&mut self, cx: &mut Cx<'_>, before: &ClusterConfig) {
+    pub(crate) fn plan_unowned_cleanup(&mut self, cx: &mut Cx<'_>, before: &ClusterConfig) {
         let config = &cx.cluster.config;
         let me = cx.cluster.me;
         let stays_outside = before.member(me).is_none() && config.member(me).is_none();
         // A data directory that has to be rebuilt may hold records of other owners.
-        if cx.must_rebuild() {
-            self.cleanup = Some(Cleanup::new());
+        if cx.must_rebuild_local_data() {
+            self.cleanup = Some(UnownedCleanupPass::new());
         } else if config.old_ring.is_none() {
             self.cleanup = None;
         } else if !(no_ring_change_between(before, config)
             || (stays_outside && self.holds_only_owned_records()))
         {
-            self.cleanup = Some(Cleanup::new());
+            self.cleanup = Some(UnownedCleanupPass::new());
         }
         if self.holds_only_owned_records() && config.old_ring.is_some() {
             persist_cleanup_done(cx);
@@ -111,12 +113,16 @@ impl Rebalancer {
     }
 
     /// Begins all transfers and the cleanup again, because this node's records are no longer trusted.
-    pub(crate) fn restart_moves(&mut self, cx: &Cx<'_>, operations: &mut Operations) {
+    pub(crate) fn restart_transfers_and_cleanup(
+        &mut self,
+        cx: &Cx<'_>,
+        operations: &mut Operations,
+    ) {
         self.transfers.clear(operations);
         self.transfers.plan_ring_change(cx, operations);
         self.cancel_rebuild(operations);
         self.refill.reset(operations);
-        self.cleanup = Some(Cleanup::new());
+        self.cleanup = Some(UnownedCleanupPass::new());
     }
 
     /// Starts the transfers that are due for a refill or a ring change.
@@ -132,7 +138,7 @@ impl Rebalancer {
         let node = cx.cluster.me;
         let planned_for = self.rebuild_planned_for.replace(config.epoch);
         if planned_for != Some(config.epoch) {
-            let transfers = plan::rebuild_transfers(
+            let transfers = plan::plan_rebuild_transfers(
                 &config.ring,
                 node,
                 &cx.cluster.catalogue.distinct_placements(),
@@ -142,7 +148,7 @@ impl Rebalancer {
         }
         if planned_for.is_none() {
             let progress = self.transfers.progress(TransferReason::Rebuild);
-            cx.out.event(Event::Rebuilding {
+            cx.out.emit_event(Event::Rebuilding {
                 transfers: progress.total - progress.done,
             });
         }
@@ -161,8 +167,12 @@ impl Rebalancer {
     }
 
     /// Continues the cleanup. Returns true if it has just ended.
-    pub(crate) fn drive_cleanup(&mut self, cx: &mut Cx<'_>, operations: &mut Operations) -> bool {
-        let has_ended = |cleanup: &mut Cleanup| {
+    pub(crate) fn drive_unowned_cleanup(
+        &mut self,
+        cx: &mut Cx<'_>,
+        operations: &mut Operations,
+    ) -> bool {
+        let has_ended = |cleanup: &mut UnownedCleanupPass| {
             !cx.replica.is_quarantining_records() && cleanup.advance(cx, operations)
         };
         self.cleanup.take_if(has_ended).is_some()
@@ -173,7 +183,7 @@ impl Rebalancer {
         &mut self,
         cx: &mut Cx<'_>,
         io_id: IoId,
-        page: Result<Vec<(Bytes, Bytes)>, Unreadable>,
+        page: Result<Vec<(Bytes, Bytes)>, UnreadableError>,
         more: bool,
     ) {
         if let Some(cleanup) = &mut self.cleanup {
@@ -215,7 +225,7 @@ impl Rebalancer {
         cluster: &Cluster,
         replica: &Replica,
         out: &Outbox,
-        governor: &Governor,
+        governor: &BackgroundThrottle,
         staged_hash: u64,
     ) -> RingChangeProgress {
         let outside = !is_ring_member(&cluster.config, cluster.me);
@@ -248,7 +258,9 @@ impl Rebalancer {
             stall: self
                 .transfers
                 .current_stall(TransferReason::RingChange, cluster.now.mono)
-                .filter(|_| TRANSFER_STALLS_GATE.is_enabled_at(cluster.version())),
+                .filter(|_| {
+                    TRANSFER_STALLS_GATE.is_enabled_at_version(cluster.cluster_format_version())
+                }),
         }
     }
 

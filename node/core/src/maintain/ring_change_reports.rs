@@ -15,7 +15,7 @@ use quorate_ring::{ClusterConfig, NodeId, NodeUuid, Phase, Ring};
 
 use crate::{
     cluster::{Cluster, is_ring_member},
-    maintain::{data_directory::directory_state::DirectoryState, transfer::plan},
+    maintain::{data_directory::directory_state::DirectoryTrustState, transfer::plan},
     message::{
         RpcId,
         ring_change::{RingChangeProgress, RingMessage},
@@ -28,7 +28,7 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(200);
 /// How often one peer, in turn, gets this node's progress report while no ring change runs.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the end of this node's cleanup is reported to all neighbours, since a single report may be lost.
-const CLEANUP_BROADCAST_DURATION: Duration = Duration::from_secs(1);
+const CLEANUP_DONE_ANNOUNCE_TIME: Duration = Duration::from_secs(1);
 
 /// What the other nodes have reported, and when this node reports next.
 #[derive(Debug)]
@@ -108,7 +108,7 @@ impl ProgressReports {
     pub(crate) fn send(&mut self, cx: &mut Cx<'_>, progress: &RingChangeProgress, is_clean: bool) {
         if self.reported_clean != progress.is_cleaned_up {
             self.reported_clean = progress.is_cleaned_up;
-            self.broadcast_until = cx.now.mono + CLEANUP_BROADCAST_DURATION;
+            self.broadcast_until = cx.now.mono + CLEANUP_DONE_ANNOUNCE_TIME;
         }
         let busy = cx.cluster.config.phase != Phase::Stable
             || !is_clean
@@ -116,7 +116,7 @@ impl ProgressReports {
         self.next_report = cx.now.mono + if busy { REPORT_INTERVAL } else { IDLE_INTERVAL };
         let mut peers = self.choose_recipients(cx, busy);
         // Peers that do not know this node's new address can learn it only from this node.
-        peers.extend(cx.cluster.addresses.peers_to_notify());
+        peers.extend(cx.cluster.addresses.peers_unaware_of_address());
         peers.sort_unstable();
         peers.dedup();
         for node in &peers {
@@ -143,7 +143,7 @@ impl ProgressReports {
         peers.retain(|node| {
             // A peer replies to the first report that it accepts, so repeat until its report arrives.
             outside
-                && cluster.reaches(*node)
+                && cluster.can_reach(*node)
                 && (is_broadcasting || !self.latest.contains_key(node))
         });
         peers.push(next);
@@ -176,7 +176,7 @@ impl ProgressReports {
     }
 
     /// Returns a peer's latest report in this epoch.
-    pub(crate) fn latest_from(&self, node: NodeId) -> Option<&RingChangeProgress> {
+    pub(crate) fn latest_report_from(&self, node: NodeId) -> Option<&RingChangeProgress> {
         self.latest.get(&node)
     }
 
@@ -221,14 +221,14 @@ impl ProgressReports {
     pub(crate) fn directory_uuid_of(
         &self,
         cx: &Cx<'_>,
-        directory: &DirectoryState,
+        directory: &DirectoryTrustState,
         node: NodeId,
     ) -> NodeUuid {
         if node == cx.cluster.me {
             return cx.replica.identity().uuid;
         }
         let reported = self
-            .latest_from(node)
+            .latest_report_from(node)
             .map(|report| NodeUuid::new(report.uuid));
         let known = reported.or_else(|| directory.last_announced_uuid(node));
         known.unwrap_or(NodeUuid::ANY)
@@ -238,7 +238,7 @@ impl ProgressReports {
     pub(crate) fn voters_up(
         &self,
         cx: &Cx<'_>,
-        directory: &DirectoryState,
+        directory: &DirectoryTrustState,
         config: &ClusterConfig,
     ) -> LiveVoterCount {
         let up = config.voters.iter().filter(|voter| {
@@ -246,7 +246,8 @@ impl ProgressReports {
                 NodeUuid::ANY => voter.uuid,
                 known => known,
             };
-            let votes = voter.uuid != NodeUuid::NONE && config.may_vote(voter.node, uuid);
+            let votes =
+                voter.uuid != NodeUuid::NONE && config.may_vote_on_next_config(voter.node, uuid);
             cx.cluster.is_up(voter.node) && votes
         });
         LiveVoterCount {

@@ -7,14 +7,14 @@
 //! - `plan` says which ranges are pulled, and from whom.
 //! - `queue` says which transfers run now.
 //! - `progress` keeps the cursors of one plan, and says which of them outlast a restart or an epoch.
-//! - `pull` runs one transfer: a pipeline of `page_fetcher`, which gets the pages, and `page_merger`, which
+//! - `pull` runs one transfer: a pipeline of `page_fetcher`, which gets the pages, and `apply_pages`, which
 //!   stores them.
 //! - `stall_reports` describes what a plan without progress is waiting for.
 //!
 //! Not decided here: when transfers are planned, and what follows them (`rebalance`).
 
+mod apply_pages;
 mod page_fetcher;
-mod page_merger;
 pub(crate) mod plan;
 mod progress;
 pub(crate) mod pull;

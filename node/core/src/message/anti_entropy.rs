@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// Maximum number of subranges in one `AskSubranges` request.
-pub const ASK_SUBRANGES_MAX: usize = 64;
+pub const SUBRANGES_PER_REQUEST_MAX: usize = 64;
 
 /// Size limits for one anti-entropy request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -115,7 +115,7 @@ pub fn append_frame(messages: &[Message], out: &mut BytesMut) -> Result<(), Enco
         return wire::append_frame(message, out);
     }
     // Client requests and responses omit optional fields, so they must be encoded with field names.
-    frame::append_list(out, PEER_BATCH, messages, |message| {
+    frame::append_list_frame(out, PEER_BATCH, messages, |message| {
         !matches!(message, Message::Forward(_) | Message::Forwarded { .. })
     })
 }

@@ -73,7 +73,7 @@ impl EpochFence {
     pub(crate) fn allows_request_epoch(self, config: &ClusterConfig, epoch: RingEpoch) -> bool {
         match self {
             Self::Off => true,
-            Self::Token(token) => config.accepts_epoch(epoch, Token::new(token)),
+            Self::Token(token) => config.accepts_request_epoch(epoch, Token::new(token)),
             Self::Ring => config.epoch == epoch,
         }
     }

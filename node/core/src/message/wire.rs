@@ -21,7 +21,7 @@ pub mod kind {
 
 /// Why bytes could not be decoded as a message.
 #[derive(Debug, thiserror::Error)]
-pub enum BadMessage {
+pub enum MessageDecodeError {
     /// The bytes are not a frame.
     #[error(transparent)]
     Frame(#[from] FrameError),
@@ -54,17 +54,19 @@ pub fn decode_frame(frame: &Frame) -> Result<Message, DecodeError> {
 }
 
 /// Decodes bytes that are exactly one frame, such as a datagram.
-pub fn decode(bytes: &Bytes) -> Result<Message, BadMessage> {
+pub fn decode(bytes: &Bytes) -> Result<Message, MessageDecodeError> {
     Ok(decode_frame(&parse_single_frame(bytes)?)?)
 }
 
 /// Parses `bytes` as a frame. Fails unless they contain exactly one valid frame.
-pub fn parse_single_frame(bytes: &Bytes) -> Result<Frame, BadMessage> {
+pub fn parse_single_frame(bytes: &Bytes) -> Result<Frame, MessageDecodeError> {
     let mut reader = FrameReader::new();
     reader.push_bytes(bytes.clone());
-    let frame = reader.next_frame()?.ok_or(BadMessage::NotOneFrame)?;
-    if !reader.is_at_boundary() {
-        return Err(BadMessage::NotOneFrame);
+    let frame = reader
+        .next_frame()?
+        .ok_or(MessageDecodeError::NotOneFrame)?;
+    if !reader.is_between_frames() {
+        return Err(MessageDecodeError::NotOneFrame);
     }
     Ok(frame)
 }

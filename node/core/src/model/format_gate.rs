@@ -23,7 +23,7 @@ impl FormatGate {
 
     /// True if a cluster at `version` may use this format.
     #[must_use]
-    pub fn is_enabled_at(self, version: ClusterVersion) -> bool {
+    pub fn is_enabled_at_version(self, version: ClusterVersion) -> bool {
         self.min_version <= version
     }
 
@@ -33,7 +33,7 @@ impl FormatGate {
     ///
     /// `invalid_argument`, with the advice to finalize the upgrade.
     pub fn require_enabled(self, version: ClusterVersion) -> Result<(), ErrorBody> {
-        if self.is_enabled_at(version) {
+        if self.is_enabled_at_version(version) {
             return Ok(());
         }
         let Self {

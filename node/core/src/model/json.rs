@@ -11,10 +11,13 @@ mod tests;
 mod tree;
 
 pub use self::{
-    reader::{BadDocument, DEPTH_MAX, FIELDS_MAX, NAME_BYTES_MAX, parse, parse_with_limit},
+    reader::{
+        DEPTH_MAX, DocumentParseError, FIELDS_MAX, NAME_BYTES_MAX, parse, parse_with_field_limit,
+    },
     restore_conflicts::conflicts_to_documents,
     tree::{
-        Json, Object, content_type, count_fields, json_pointer, merge_patch, render, write_name,
+        Json, Object, content_type, count_fields, json_pointer, merge_patch, render,
+        write_quoted_field_name,
     },
 };
 

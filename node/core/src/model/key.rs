@@ -41,7 +41,7 @@ pub struct RecordKey {
     /// The bucket.
     #[serde(rename = "b")]
     pub bucket: BucketId,
-    /// The key that the client chose. In a sorted bucket, the [name](record_name::encode_item) of the item.
+    /// The key that the client chose. In a sorted bucket, the [name](record_name::encode_key_and_sort) of the item.
     #[serde(rename = "k", deserialize_with = "deserialize_bounded_key")]
     pub key: Bytes,
 }
@@ -71,7 +71,7 @@ impl RecordKey {
     #[must_use]
     pub fn key_and_sort_key(&self) -> (Bytes, Bytes) {
         if self.bucket.is_sorted_bucket() {
-            record_name::split_item(&self.key)
+            record_name::split_key_and_sort(&self.key)
         } else {
             (self.key.clone(), Bytes::new())
         }
@@ -159,7 +159,7 @@ impl fmt::Display for RecordKey {
 
 /// Returns the lowest store key above `key`.
 #[must_use]
-pub fn successor(key: &[u8]) -> Bytes {
+pub fn next_store_key(key: &[u8]) -> Bytes {
     [key, &[0]].concat().into()
 }
 
@@ -195,9 +195,9 @@ mod tests {
 
     #[test]
     fn oversized_record_key_fails_to_decode() {
-        let longest_item = record_name::encode_item(
+        let longest_item = record_name::encode_key_and_sort(
             &[0; record_name::KEY_BYTES_MAX],
-            &[0; record_name::SORT_BYTES_MAX],
+            &[0; record_name::SORT_KEY_BYTES_MAX],
         );
         for (key, is_valid) in [(longest_item, true), (vec![0; 1 << 16].into(), false)] {
             let key = RecordKey::new(1, BucketId(1), key);

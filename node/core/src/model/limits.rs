@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use quorate_wire::frame::VALUE_BYTES_MAX;
 
-/// Allowance for metadata: a record may exceed [`Limits::siblings_bytes`] by this much (`record_bytes`).
+/// Allowance for metadata: a record may exceed [`Limits::total_sibling_bytes_max`] by this much (`record_bytes`).
 pub const RECORD_METADATA_BYTES: usize = 1 << 20;
 
 /// Limits and timeouts of one node.
@@ -83,7 +83,7 @@ pub struct Limits {
     /// digest read. A read of several replicas sends one full read, and digest reads to the others.
     pub digest_threshold: u32,
     /// Total bytes of a key's live versions. A write that would add a sibling beyond that is
-    /// rejected. A bucket may allow more: see [`siblings_bytes`](Self::siblings_bytes).
+    /// rejected. A bucket may allow more: see [`total_sibling_bytes_max`](Self::total_sibling_bytes_max).
     pub siblings_bytes_max: usize,
     /// A cluster is *large* if a member has more peers than this.
     pub small_cluster_peers: usize,
@@ -137,7 +137,7 @@ impl Limits {
     /// `siblings_max`. Above 100 siblings the limit grows in proportion. So an operator can raise
     /// `siblings_max` to restore a key that concurrent writes have pushed beyond the limits.
     #[must_use]
-    pub fn siblings_bytes(&self, siblings_max: u32) -> usize {
+    pub fn total_sibling_bytes_max(&self, siblings_max: u32) -> usize {
         self.siblings_bytes_max * siblings_max.max(100) as usize / 100
     }
 }

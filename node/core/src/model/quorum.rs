@@ -12,11 +12,11 @@
 
 mod threshold;
 
-use quorate_ring::{NodeId, Partition, Placement, Ring, SiteOwners};
+use quorate_ring::{KeyOwnersInSite, NodeId, Partition, Placement, Ring};
 use quorate_wire::BucketInfo;
 use smallvec::SmallVec;
 
-pub use self::threshold::{InheritedFromBucket, QuorumSettings, Threshold};
+pub use self::threshold::{BucketDefaultsUsed, QuorumSettings, Threshold};
 use crate::model::versions::mode;
 
 /// A short list of nodes, such as the owners of a key.
@@ -34,7 +34,7 @@ pub struct Quorum {
     /// The threshold among `joint_owners`. While a bucket's N changes, each ring has its own settings.
     joint_threshold: Threshold,
     /// One group per site and ring. Never empty; the first group is part of `owners`.
-    groups: SmallVec<[VoterGroup; 2]>,
+    groups: SmallVec<[SiteVoterGroup; 2]>,
 }
 
 impl Quorum {
@@ -44,7 +44,7 @@ impl Quorum {
         &self,
         agreed: impl Fn(NodeId) -> bool,
         usable_fallbacks: impl Fn(&[NodeId]) -> SloppyFallbacks<'s>,
-    ) -> Option<Shortfall<'_>> {
+    ) -> Option<VoteShortfall<'_>> {
         self.voter_groups().find_map(|(threshold, owners)| {
             let n = owners.len();
             let primaries = count_votes(owners, &agreed);
@@ -57,7 +57,7 @@ impl Quorum {
             let total = primaries + replaced;
             debug_assert!(total <= n, "a replica and its fallback count once");
             let short_of = |needed, votes, of_primaries| {
-                (votes < needed).then_some(Shortfall {
+                (votes < needed).then_some(VoteShortfall {
                     owners,
                     needed,
                     of_primaries,
@@ -74,7 +74,7 @@ impl Quorum {
         &self,
         agreed: impl Fn(NodeId) -> bool,
         usable_fallbacks: SloppyFallbacks<'_>,
-    ) -> Option<Shortfall<'_>> {
+    ) -> Option<VoteShortfall<'_>> {
         self.shortfall_with_fallbacks(agreed, |_| usable_fallbacks)
     }
 
@@ -133,7 +133,7 @@ impl Quorum {
     #[must_use]
     pub fn required_in_each_site<'a>(
         threshold: Threshold,
-        sites: impl IntoIterator<Item = SiteOwners<'a>>,
+        sites: impl IntoIterator<Item = KeyOwnersInSite<'a>>,
     ) -> Self {
         Self::from_voter_groups(
             threshold,
@@ -143,7 +143,7 @@ impl Quorum {
 
     /// Returns the quorum for a request from `site` that does not ask for any additional site.
     #[must_use]
-    pub fn for_site(
+    pub fn for_local_site(
         threshold: Threshold,
         ring: &Ring,
         partition: Partition,
@@ -175,7 +175,7 @@ impl Quorum {
         for (nodes, replicas) in all {
             let start = length(&owners);
             owners.extend_from_slice(nodes);
-            groups.push(VoterGroup {
+            groups.push(SiteVoterGroup {
                 in_other_ring: false,
                 index_range: (start, length(&owners)),
                 replicas,
@@ -205,7 +205,7 @@ impl Quorum {
             .groups
             .into_iter()
             .filter(|_| !second.owners.is_empty());
-        self.groups.extend(groups.map(|group| VoterGroup {
+        self.groups.extend(groups.map(|group| SiteVoterGroup {
             in_other_ring: true,
             ..group
         }));
@@ -332,7 +332,7 @@ impl Quorum {
     /// Returns how many of the key's owners have agreed, not counting fallbacks. That is the lowest count
     /// among the sites and rings, but ignores those whose owners have all agreed.
     #[must_use]
-    pub fn primary_votes(&self, agreed: impl Fn(NodeId) -> bool) -> usize {
+    pub fn count_primary_votes(&self, agreed: impl Fn(NodeId) -> bool) -> usize {
         let incomplete = self.voter_groups().filter_map(|(_, group)| {
             Some(count_votes(group, &agreed)).filter(|agreed| *agreed < group.len())
         });
@@ -342,7 +342,7 @@ impl Quorum {
 
     /// Returns the shortest prefix of `candidates` that meets the quorum, or all if none does.
     #[must_use]
-    pub fn shortest_quorum(&self, mut candidates: Nodes) -> Nodes {
+    pub fn shortest_prefix_with_quorum(&self, mut candidates: Nodes) -> Nodes {
         let is_enough = |length: &usize| self.is_met(|node| candidates[..*length].contains(&node));
         if let Some(length) = (1..candidates.len()).find(is_enough) {
             candidates.truncate(length);
@@ -396,7 +396,7 @@ impl SloppyFallbacks<'_> {
 
 /// Why a quorum is not met: the first ring in which too few nodes have agreed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Shortfall<'a> {
+pub struct VoteShortfall<'a> {
     /// The key's owners in the ring (old or new, during a ring change) whose quorum is not met.
     pub owners: &'a [NodeId],
     /// The number of votes needed from the key's owners in the ring whose quorum is not met.
@@ -407,7 +407,7 @@ pub struct Shortfall<'a> {
 
 /// The owners of one site in one ring. Each such group must reach the threshold on its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct VoterGroup {
+struct SiteVoterGroup {
     /// True if the nodes are among `Quorum::joint_owners`, and not among `Quorum::owners`.
     in_other_ring: bool,
     /// The group's start and end (exclusive) in `Quorum::owners` or `Quorum::joint_owners`.

@@ -38,22 +38,22 @@ mod write_checks;
 pub(crate) use digest::digest;
 pub use digest::listing_digest;
 pub(crate) use version_set::RecentOps;
-pub(crate) use write_checks::{Precondition, Rejection, WriteChecks};
+pub(crate) use write_checks::{Precondition, Rejection, WriteConstraints};
 
-pub use causal_context::{BadContext, Context, ContextMacKey, SEEN_OPS_MAX};
+pub use causal_context::{Context, ContextMacKey, InvalidContextError, SEEN_OPS_MAX};
 pub use dot::{Actor, Dot, OpHash, OpId};
 pub use dot_allocation::{
-    ACTOR_EPOCHS_PER_LEASE, ApplyOutcome, DotAllocator, EpochLeaseExhausted, MergeOutcome,
-    RemoteMergeError, VersionWrite, apply_client_write, apply_write_with_actor_rule,
-    merge_remote_state, merge_with_actor_rule,
+    ACTOR_EPOCHS_PER_LEASE, ClientPutOrDelete, ClientWriteOutcome, DotAllocator,
+    EpochLeaseExhausted, MergeOutcome, RemoteMergeError, apply_client_write,
+    apply_write_with_actor_rule, merge_remote_state, merge_with_actor_rule,
 };
 pub use hlc_timestamp::HlcTimestamp;
 pub use last_op_per_writer::{WRITER_RETENTION_MS, WRITERS_MAX};
 pub use mode::{counter, strong};
-pub use new_actor_rules::NewActorRule;
+pub use new_actor_rules::NewActorReason;
 pub use retry_status::RetryStatus;
 pub use version_set::{
-    Delta, DotCollision, EXTRA_IDS_RETENTION_MS, ModeState, RECENT_MAX, RECENT_MIN,
-    RECENT_WINDOW_MS, RecentOp, Sibling, VersionSet,
+    Delta, DotCollision, EXTRA_IDS_RETENTION_MS, ModeState, RECENT_WINDOW_MS, RETAINED_OP_IDS_MAX,
+    RETAINED_OP_IDS_MIN, RecentOp, Sibling, VersionSet,
 };
 pub use version_vector::VersionVector;

@@ -12,13 +12,13 @@ use crate::{
     maintain::{
         agreement::{
             ConfigAgreement, bulk_load_leases::BulkLoadLeases, epoch_fencing::EpochFencing,
-            ring_change_staging::Staging,
+            ring_change_staging::RingChangeStaging,
         },
         anti_entropy::{AntiEntropy, site_lag::SiteLags},
         corrupt_record_recovery::CorruptionTotals,
-        data_directory::directory_state::DirectoryState,
-        expiry::Expiry,
-        gc::TombstoneGc,
+        data_directory::directory_state::DirectoryTrustState,
+        expiry::ExpiryScheduler,
+        gc::TombstoneGcInitiator,
         hints::HintedHandoff,
         rebalance::Rebalancer,
         ring_change_reports::{ProgressReports, polling::ProgressPoller},
@@ -29,7 +29,7 @@ use crate::{
     },
     serve::{
         change_feed::{log::FeedLogs, watchers::Watchers},
-        indexes::Indexes,
+        indexes::IndexBuildState,
         put::forward::ForwardDedup,
         range_read::page_server::RangeServer,
     },
@@ -45,7 +45,7 @@ pub(crate) struct Components {
     pub(crate) operations: Operations,
     /// Serves ranges of this node's store, page by page.
     pub(crate) range_server: RangeServer,
-    pub(crate) indexes: Indexes,
+    pub(crate) indexes: IndexBuildState,
     /// When each derived table next runs its background work.
     pub(crate) derived_schedule: MaintenanceSchedule,
     #[cfg(test)]
@@ -61,13 +61,13 @@ pub(crate) struct Components {
     /// The replication lag to each other site.
     pub(crate) site_lags: SiteLags,
     /// Removes expired values, and finds the candidates for tombstone GC.
-    pub(crate) expiry: Expiry,
-    pub(crate) gc: TombstoneGc,
+    pub(crate) expiry: ExpiryScheduler,
+    pub(crate) gc: TombstoneGcInitiator,
     /// The life cycle of the data directory, which the members may reject as outdated.
-    pub(crate) directory: DirectoryState,
+    pub(crate) directory: DirectoryTrustState,
     /// Chooses and stores the next cluster configuration.
     pub(crate) agreement: ConfigAgreement,
-    pub(crate) staging: Staging,
+    pub(crate) staging: RingChangeStaging,
     pub(crate) leases: BulkLoadLeases,
     pub(crate) fencing: EpochFencing,
     /// The progress that the other members have reported.
@@ -94,7 +94,7 @@ impl Components {
         Self {
             operations: Operations::default(),
             range_server: RangeServer::default(),
-            indexes: Indexes::new(stored.built_indexes.as_ref()),
+            indexes: IndexBuildState::new(stored.built_indexes.as_ref()),
             derived_schedule: MaintenanceSchedule::default(),
             #[cfg(test)]
             test_table: None,
@@ -108,11 +108,11 @@ impl Components {
             hints: HintedHandoff::new(now),
             anti_entropy: AntiEntropy::new(cluster, stored.scrub_progress.as_ref()),
             site_lags: SiteLags::new(stored.site_sync_times.as_ref(), now),
-            expiry: Expiry::new(stored.due_work_state.as_ref(), now),
-            gc: TombstoneGc::new(now),
-            directory: DirectoryState::new(identity, now),
+            expiry: ExpiryScheduler::new(stored.due_work_state.as_ref(), now),
+            gc: TombstoneGcInitiator::new(now),
+            directory: DirectoryTrustState::new(identity, now),
             agreement: ConfigAgreement::new(&stored, cluster),
-            staging: Staging::new(stored.staged, cluster.config.epoch),
+            staging: RingChangeStaging::new(stored.staged, cluster.config.epoch),
             leases: BulkLoadLeases::default(),
             fencing: EpochFencing::default(),
             reports: ProgressReports::new(cluster, rebalance.holds_only_owned_records()),

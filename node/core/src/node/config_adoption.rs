@@ -8,7 +8,7 @@ use quorate_ring::ClusterConfig;
 
 use crate::{
     effect::observability_event::Event,
-    maintain::agreement::{bucket_changes::resolve_pending_changes, ring_status::ring_status},
+    maintain::agreement::{bucket_changes::notify_changes_of_adoption, ring_status::ring_status},
     node::components::Components,
     runtime::context::SharedState,
     serve::peer_requests::resend_after_stale_epoch,
@@ -30,7 +30,7 @@ impl Components {
         self.derived_tables().configure(&shared.cx());
         shared.cx().update_clock_members();
         shared.cx().renew_timestamp_lease();
-        shared.out.event(Event::RingChanged {
+        shared.out.emit_event(Event::RingChanged {
             epoch: config.epoch,
             phase: config.phase,
             hash: config.hash(),
@@ -49,8 +49,10 @@ impl Components {
         // The configuration may list another data directory for this node. Decide whether the node
         // must be rebuilt before any operation counts its copies towards a quorum.
         self.directory.on_config_adopted(&mut shared.cx());
-        self.rebalance.plan_moves(&shared.cx(), operations, &before);
-        self.rebalance.plan_cleanup(&mut shared.cx(), &before);
+        self.rebalance
+            .plan_transfers_for_new_config(&shared.cx(), operations, &before);
+        self.rebalance
+            .plan_unowned_cleanup(&mut shared.cx(), &before);
         self.reports.on_config_adopted(
             &shared.cx(),
             &before,
@@ -66,16 +68,16 @@ impl Components {
             .record_staged_joins(&mut shared.out, self.staging.staged());
         // End this node's own proposal first: the next bucket change is proposed only while no
         // other proposal is open.
-        let own = self.own_progress(&shared.cx());
+        let own = self.own_ring_change_progress(&shared.cx());
         self.agreement.on_config_adopted(&mut shared.cx(), |cx| {
             ring_status(cx, self.staging.staged(), &self.reports, &own)
         });
-        resolve_pending_changes(&mut shared.cx(), &mut self.operations, config);
+        notify_changes_of_adoption(&mut shared.cx(), &mut self.operations, config);
         self.propose_waiting_change(&mut shared.cx());
         // Replan before resending the requests rejected for a stale epoch, so they go to the new owners.
         self.gc.on_ring_changed(&mut shared.cx());
         self.operations.on_config_changed(&mut shared.cx());
-        for (from, id) in self.fencing.take_rejected_messages() {
+        for (from, id) in self.fencing.take_messages_to_resend() {
             resend_after_stale_epoch(&mut shared.cx(), &mut self.operations, from, id);
         }
         // A node that rejoins the ring quarantines its old records. Start that before handling the postponed
@@ -85,7 +87,7 @@ impl Components {
             self.receive(shared, from, message);
         }
         // Transfers and the next step of a ring change start last, from the state set up above.
-        self.start_due_work(&mut shared.cx());
+        self.start_due_ring_change_work(&mut shared.cx());
     }
 
     /// Handles a raised GC epoch in these slots of the token space. Replicas would reject records read before

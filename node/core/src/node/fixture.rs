@@ -21,8 +21,8 @@ use std::{
 use bytes::Bytes;
 use quorate_gossip::{Config as GossipConfig, Instant, MemberState, MemberUpdate, MessageKind};
 use quorate_ring::{
-    ClusterConfig, Member, NodeId, NodeUuid, PartitionCount, Ring, RingDecodeError, RingEpoch,
-    Voter,
+    ClusterConfig, ConfigVoter, Member, NodeId, NodeUuid, PartitionCount, Ring, RingDecodeError,
+    RingEpoch,
 };
 use quorate_wire::{
     GetReply, GetRequest, NodeStatus, Request, Response, RingRequest, RingStatus, WriteReply,
@@ -32,7 +32,7 @@ use quorate_wire::{
 use crate::{
     cluster::{Cluster, pending_members::META_MEMBERS_KEY},
     effect::{
-        node_io::{ClockReading, KnownMembers, Output, RequestId},
+        node_io::{ClockReading, MembersKnownAtStartup, NodeOutput, RequestId},
         observability_event::Event,
         outbox::Outbox,
     },
@@ -50,14 +50,14 @@ use crate::{
     node::{Node, Options, StoredClusterState},
     runtime::context::SharedState,
     storage::{
-        BucketId, Command, Completion, RecordKey, Table, Unreadable, Write,
+        BucketId, Command, Completion, RecordKey, Table, UnreadableError, Write,
         data_dir_identity::{
             self, Identity, Incarnations, META_IDENTITY_KEY,
             member_incarnations::{DataDirVerdict, META_INCARNATIONS_KEY},
         },
         format::{self, Record},
         record_chunks,
-        scan::bucket_of,
+        scan::bucket_of_store_key,
         stale_record_quarantine::QUARANTINE_PREFIX,
     },
 };
@@ -155,7 +155,7 @@ pub(crate) fn record_key(cluster: &Cluster, key: &str) -> RecordKey {
 }
 
 /// Encodes a record that holds these versions of the key.
-pub(crate) fn record(key: &RecordKey, version_set: VersionSet) -> Bytes {
+pub(crate) fn encoded_record(key: &RecordKey, version_set: VersionSet) -> Bytes {
     format::encode(key, &Record::from_version_set(version_set))
 }
 
@@ -163,7 +163,7 @@ pub(crate) fn record(key: &RecordKey, version_set: VersionSet) -> Bytes {
 pub(crate) fn sent_messages(out: &mut Outbox) -> Vec<(NodeId, Message)> {
     let outputs = std::iter::from_fn(|| out.poll_output());
     let messages = outputs.filter_map(|output| match output {
-        Output::Send { to, message, .. } => Some((to, message)),
+        NodeOutput::Send { to, message, .. } => Some((to, message)),
         _ => None,
     });
     messages.collect()
@@ -174,14 +174,17 @@ pub(crate) fn stable_config(config: &ClusterConfig, members: &[usize]) -> Cluste
     let uuid = |_| NodeUuid::ANY;
     ring_change_config(config, members)
         .switch_reads_to_new_ring(uuid)
-        .complete_change(uuid)
+        .complete_ring_change(uuid)
 }
 
 /// The configuration after `config`, in which data moves to a ring with these members.
 pub(crate) fn ring_change_config(config: &ClusterConfig, members: &[usize]) -> ClusterConfig {
     let members = members.iter().copied().map(member).collect();
-    let ring = config.ring.next_ring(members).expect("there are members");
-    config.begin_change(ring, Vec::new(), "test".to_owned(), |_| NodeUuid::ANY)
+    let ring = config
+        .ring
+        .next_ring_for_members(members)
+        .expect("there are members");
+    config.begin_ring_change(ring, Vec::new(), "test".to_owned(), |_| NodeUuid::ANY)
 }
 
 impl Fixture {
@@ -220,7 +223,7 @@ impl Fixture {
         fixture.drain_outputs();
         fixture.advance_ms(500);
         if directory_verdict == Some(DataDirVerdict::Accepted) && members > 1 {
-            fixture.register_directories();
+            fixture.register_data_directories();
         }
         fixture.sent.clear();
         fixture.events.clear();
@@ -228,12 +231,12 @@ impl Fixture {
     }
 
     /// Makes the node adopt a configuration that lists each member's data directory, as a new cluster does.
-    pub(crate) fn register_directories(&mut self) {
-        let voters = (1..=self.members).map(|number| Voter {
+    pub(crate) fn register_data_directories(&mut self) {
+        let voters = (1..=self.members).map(|number| ConfigVoter {
             node: node_id(number),
             uuid: NodeUuid::new(number as u128),
         });
-        let voters: Vec<Voter> = voters.collect();
+        let voters: Vec<ConfigVoter> = voters.collect();
         let config = self.config().with_data_dir_ids(&voters, "named".to_owned());
         self.adopt_config(&config);
     }
@@ -253,7 +256,7 @@ impl Fixture {
         )
         .expect("it is readable");
         let stored_ring = StoredClusterState::read(|key| Ok::<_, RingDecodeError>(meta(key)));
-        let known = KnownMembers {
+        let known = MembersKnownAtStartup {
             configured: Vec::new(),
             stored: meta(META_MEMBERS_KEY),
             incarnations: meta(META_INCARNATIONS_KEY),
@@ -300,7 +303,7 @@ impl Fixture {
     pub(crate) fn release_one_completion(&mut self) {
         let oldest = self.held_completions.as_mut().and_then(VecDeque::pop_front);
         self.node
-            .handle_completion(self.now, oldest.expect("something is held"));
+            .handle_store_completion(self.now, oldest.expect("something is held"));
         self.drain_outputs();
     }
 
@@ -312,7 +315,7 @@ impl Fixture {
     /// Delivers all withheld disk completions to the node, and stops withholding new ones.
     pub(crate) fn release_disk_completions(&mut self) {
         for completion in self.held_completions.take().into_iter().flatten() {
-            self.node.handle_completion(self.now, completion);
+            self.node.handle_store_completion(self.now, completion);
         }
         self.drain_outputs();
     }
@@ -330,7 +333,7 @@ impl Fixture {
 
     /// Responds to the node's transfer requests with these records, until it sends no more. Returns the
     /// source and the token range of each request.
-    pub(crate) fn serve_transfers(
+    pub(crate) fn reply_to_transfer_requests(
         &mut self,
         records: &[Row],
     ) -> Vec<(NodeId, RangeInclusive<u64>)> {
@@ -369,7 +372,7 @@ impl Fixture {
         self.down.insert(peer);
         self.node.shared.cluster.heartbeats.mark_unreachable(peer);
         let witness = node_id(if peer == node_id(2) { 3 } else { 2 });
-        let row = self.gossip_update(peer);
+        let row = self.peer_up_gossip_update(peer);
         // Raise the incarnation: otherwise gossip would only suspect a peer with such recent contact.
         let down = MemberUpdate {
             state: MemberState::Down,
@@ -378,7 +381,7 @@ impl Fixture {
         };
         let message = quorate_gossip::Message {
             kind: MessageKind::Nack(0),
-            me: self.gossip_update(witness),
+            me: self.peer_up_gossip_update(witness),
             updates: vec![down],
         };
         self.receive_from(witness, Message::Gossip(message));
@@ -390,7 +393,7 @@ impl Fixture {
         for from in std::mem::take(&mut self.down) {
             let message = quorate_gossip::Message {
                 kind: MessageKind::Nack(0),
-                me: self.gossip_update(from),
+                me: self.peer_up_gossip_update(from),
                 updates: Vec::new(),
             };
             self.receive_from(from, Message::Gossip(message));
@@ -408,7 +411,7 @@ impl Fixture {
     }
 
     /// Returns the gossip update in which a peer reports itself as up.
-    fn gossip_update(&self, of: NodeId) -> MemberUpdate {
+    fn peer_up_gossip_update(&self, of: NodeId) -> MemberUpdate {
         MemberUpdate {
             node: of,
             uuid: NodeUuid::new(u128::from(of.get())),
@@ -422,13 +425,13 @@ impl Fixture {
     fn drain_outputs(&mut self) {
         while let Some(output) = self.node.poll_output() {
             match output {
-                Output::Send { to, message, .. } => self.deliver_to_simulated_peer(to, message),
-                Output::Reply { id, response } => {
+                NodeOutput::Send { to, message, .. } => self.deliver_to_simulated_peer(to, message),
+                NodeOutput::Reply { id, response } => {
                     self.replies.insert(id.0, response);
                 }
-                Output::Store(command) => self.execute(command),
-                Output::Event(event) => self.events.push(event),
-                Output::Connect(_) | Output::Disconnect(_) => {}
+                NodeOutput::Store(command) => self.execute_store_command(command),
+                NodeOutput::Event(event) => self.events.push(event),
+                NodeOutput::Connect(_) | NodeOutput::Disconnect(_) => {}
             }
         }
     }
@@ -481,7 +484,7 @@ impl Fixture {
                 };
                 Message::Gossip(quorate_gossip::Message {
                     kind,
-                    me: self.gossip_update(to),
+                    me: self.peer_up_gossip_update(to),
                     updates: Vec::new(),
                 })
             }
@@ -505,14 +508,14 @@ impl Fixture {
     }
 
     /// Writes raw bytes to the disk as the record of a key, bypassing the node.
-    pub(crate) fn store_raw(&mut self, key: &str, record: Bytes) {
+    pub(crate) fn store_raw_record(&mut self, key: &str, record: Bytes) {
         let record_key = self.record_key(key);
         let at = (Table::Objects, record_key.store_key());
         self.disk.insert(at, record);
     }
 
     /// The bytes that the disk has for a key.
-    pub(crate) fn read_raw(&self, key: &str) -> Option<Bytes> {
+    pub(crate) fn read_raw_record(&self, key: &str) -> Option<Bytes> {
         self.read_from_disk(Table::Objects, &self.record_key(key).store_key())
     }
 
@@ -535,7 +538,7 @@ impl Fixture {
 
     /// The record of a key on the disk.
     pub(crate) fn stored_record(&self, key: &str) -> Option<Record> {
-        let record = format::decode(&self.record_key(key), &self.read_raw(key)?);
+        let record = format::decode(&self.record_key(key), &self.read_raw_record(key)?);
         Some(record.expect("the record is readable"))
     }
 
@@ -619,7 +622,7 @@ impl Fixture {
         }
     }
 
-    pub(crate) fn expect_read(&self, request: u64) -> &GetReply {
+    pub(crate) fn expect_get_reply(&self, request: u64) -> &GetReply {
         match self.reply_for(request) {
             Some(Response::Got(reply)) => reply,
             other => panic!("nothing read: {other:?}"),
@@ -642,7 +645,7 @@ impl Fixture {
     }
 
     /// Removes and returns the node's sent messages for which `kind` returns `Some`, with their receivers.
-    pub(crate) fn take_sent<T>(
+    pub(crate) fn take_sent_messages<T>(
         &mut self,
         kind: impl Fn(&Message) -> Option<T>,
     ) -> Vec<(NodeId, T)> {
@@ -658,8 +661,8 @@ impl Fixture {
     }
 
     /// Takes the `Replicate` messages that the node has sent, and returns the receiver and id of each.
-    pub(crate) fn take_replicates(&mut self) -> Vec<(NodeId, RpcId)> {
-        self.take_sent(|message| match message {
+    pub(crate) fn take_replicate_messages(&mut self) -> Vec<(NodeId, RpcId)> {
+        self.take_sent_messages(|message| match message {
             Message::Replicate { id, .. } => Some(*id),
             _ => None,
         })
@@ -668,7 +671,7 @@ impl Fixture {
     /// Takes the handoffs that the node has sent, and returns the recipient and id of each.
     pub(crate) fn take_handoffs(&mut self) -> Vec<(NodeId, RpcId)> {
         self.reject_digest_requests();
-        self.take_sent(|message| match message {
+        self.take_sent_messages(|message| match message {
             Message::Handoff { id, .. } => Some(*id),
             _ => None,
         })
@@ -697,9 +700,9 @@ impl Fixture {
     }
 
     /// Builds the encoded record of a key as it would be after one write on another replica.
-    pub(crate) fn peer_record(&self, key: &str, value: &str) -> Bytes {
+    pub(crate) fn record_written_by_peer(&self, key: &str, value: &str) -> Bytes {
         let version_set = put(None, &mut dot_allocator(9), 9, &[], Some(value));
-        record(&self.record_key(key), version_set)
+        encoded_record(&self.record_key(key), version_set)
     }
 
     pub(crate) fn record_key(&self, key: &str) -> RecordKey {

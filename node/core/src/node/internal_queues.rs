@@ -7,20 +7,20 @@ use quorate_wire::Limit;
 
 use crate::{
     effect::{
-        internal_message::{InternalEvent, OperationNotice},
-        node_io::Output,
+        internal_message::{InternalEvent, LocalResultNotice},
+        node_io::NodeOutput,
         observability_event::Event,
         outbox::AfterPersistAction,
     },
     maintain::{anti_entropy::AntiEntropy, corrupt_record_recovery::recover, gc::queue::GcQueue},
     message::{Message, TrafficClass},
     node::components::Components,
-    replica::{Caller, JobResult, Location, RecordChange},
+    replica::{CompletedRecordWrite, JobRequester, JobResult, Location},
     runtime::context::SharedState,
     serve::{peer_requests, put, range_read::page_server::RangeServer, strong, write_batch},
     storage::{
         Command,
-        lost_range::{GapChange, RecordLoss},
+        lost_range::{LostRangeChanges, RecordLossEvent},
     },
 };
 
@@ -48,29 +48,29 @@ impl Components {
             while let Some(change) = shared.replica.poll_record_change() {
                 self.on_record_changed(shared, &change);
             }
-            while let Some(mut command) = shared.replica.poll_command() {
+            while let Some(mut command) = shared.replica.poll_store_command() {
                 if let Command::Write { io_id, writes } = &mut command {
                     self.derived_tables()
                         .add_rows_to_batch(&mut shared.cx(), *io_id, writes);
                 }
-                shared.out.push(Output::Store(command));
+                shared.out.push(NodeOutput::Store(command));
             }
             if let Some(event) = shared.out.poll_urgent_event() {
                 self.route_internal_event(shared, event);
             } else if let Some((caller, location, done)) = shared.replica.poll_job_result() {
-                self.route_job_result(shared, caller, &location, done);
-            } else if let Some((handle, notice)) = shared.out.poll_notice() {
+                self.route_replica_job_result(shared, caller, &location, done);
+            } else if let Some((handle, notice)) = shared.out.poll_local_result_notice() {
                 self.operations
                     .deliver_local_result(&mut shared.cx(), handle, notice);
-            } else if let Some(message) = shared.out.poll_loopback() {
+            } else if let Some(message) = shared.out.poll_message_to_self() {
                 let me = shared.cluster.me;
                 self.receive(shared, me, message);
             } else if let Some(event) = shared.out.poll_internal_event() {
                 self.route_internal_event(shared, event);
-            } else if let Some(corruption) = shared.replica.poll_corruption() {
+            } else if let Some(corruption) = shared.replica.poll_record_to_recover() {
                 if !corruption.location().is_hint() {
                     self.anti_entropy
-                        .invalidate_leaf_of(corruption.location().key.token);
+                        .schedule_leaf_rescan(corruption.location().key.token);
                 }
                 let operations = &mut self.operations;
                 let totals = &mut self.corruption_totals;
@@ -83,7 +83,7 @@ impl Components {
             ) {
                 shared
                     .out
-                    .notify_operation(handle, OperationNotice::ReadPermit);
+                    .notify_operation(handle, LocalResultNotice::ReadPermit);
             } else {
                 break;
             }
@@ -94,12 +94,12 @@ impl Components {
         self.directory.continue_quarantine(&mut shared.cx());
         if !shared.cluster.ready && self.directory.may_report_ready(&shared.cx()) {
             shared.cluster.ready = true;
-            shared.out.event(Event::Ready);
+            shared.out.emit_event(Event::Ready);
         }
     }
 
     /// Notifies the components that the store has written a record or a hint.
-    fn on_record_changed(&mut self, shared: &mut SharedState, change: &RecordChange) {
+    fn on_record_changed(&mut self, shared: &mut SharedState, change: &CompletedRecordWrite) {
         if change.location.is_hint() {
             self.hints.on_hints_changed(shared.cluster.now.mono);
         } else {
@@ -113,10 +113,10 @@ impl Components {
     }
 
     /// Passes the result of a local replica job to the component that submitted the job.
-    fn route_job_result(
+    fn route_replica_job_result(
         &mut self,
         shared: &mut SharedState,
-        caller: Caller,
+        caller: JobRequester,
         location: &Location,
         done: JobResult,
     ) {
@@ -132,38 +132,40 @@ impl Components {
             return cx.reject_stale_epoch(node, id);
         }
         match caller {
-            Caller::Nobody => {}
-            Caller::AntiEntropy(task) => self.anti_entropy.on_job_done(cx, task, record_key, done),
-            Caller::HintLookup(number) => self.hints.on_hint_read(cx, number, location, done),
-            Caller::Expiry(position) => {
+            JobRequester::Nobody => {}
+            JobRequester::AntiEntropy(task) => {
+                self.anti_entropy.on_job_done(cx, task, record_key, done)
+            }
+            JobRequester::HintLookup(number) => self.hints.on_hint_read(cx, number, location, done),
+            JobRequester::Expiry(position) => {
                 self.expiry
                     .on_job_done(cx, &mut self.gc.candidates, position, record_key, done);
             }
-            Caller::Gc(task) => self.gc.voter.on_job_done(cx, task, record_key, done),
-            Caller::Op(handle)
+            JobRequester::Gc(task) => self.gc.voter.on_job_done(cx, task, record_key, done),
+            JobRequester::Op(handle)
                 if is_stored
                     && !cx.counts_toward_quorums()
                     && self.operations.counts_local_acks(handle) =>
             {
-                cx.out.delay_ack(handle, done);
+                cx.out.delay_local_write_ack(handle, done);
             }
-            Caller::Op(handle) => cx
+            JobRequester::Op(handle) => cx
                 .out
-                .notify_operation(handle, OperationNotice::JobDone(done)),
-            Caller::BulkItem(handle, number) => {
+                .notify_operation(handle, LocalResultNotice::JobDone(done)),
+            JobRequester::BulkItem(handle, number) => {
                 cx.out
-                    .notify_operation(handle, OperationNotice::BulkItemDone(number, done));
+                    .notify_operation(handle, LocalResultNotice::BulkItemDone(number, done));
             }
-            Caller::Peer(node, id) => {
+            JobRequester::Peer(node, id) => {
                 peer_requests::send_write_ack(cx, node, id, record_key, done);
             }
-            Caller::Proposer(node, id) => {
+            JobRequester::Proposer(node, id) => {
                 strong::acceptor::on_vote_stored(cx, node, id, record_key, done);
             }
-            Caller::PeerRead(node, id, options) => {
+            JobRequester::PeerRead(node, id, options) => {
                 peer_requests::respond_to_fetch(cx, node, id, options, record_key, done);
             }
-            Caller::LaggingPeer(node, id) => {
+            JobRequester::LaggingPeer(node, id) => {
                 peer_requests::send_whole_record(
                     cx,
                     &mut self.operations,
@@ -203,7 +205,7 @@ impl Components {
                 let cx = &mut shared.cx();
                 self.hints.on_handoff_ended(cx, handle, &end);
                 self.rebalance.on_handoff_ended(cx, handle, &end);
-                self.drive_cleanup(cx);
+                self.drive_moved_range_cleanup(cx);
             }
             InternalEvent::NeedsPaxosRound(key) => {
                 strong::start_request::repropose_state(&mut shared.cx(), operations, &key);
@@ -214,16 +216,18 @@ impl Components {
             }
             InternalEvent::UnreadableConfig(reason) => {
                 self.store_failed = true;
-                shared.out.event(Event::UnreadableConfig { reason });
+                shared.out.emit_event(Event::UnreadableConfig { reason });
             }
             InternalEvent::DirectoryRejected => {
-                self.rebalance.restart_moves(&shared.cx(), operations);
+                self.rebalance
+                    .restart_transfers_and_cleanup(&shared.cx(), operations);
             }
             InternalEvent::QuarantineBegan => {
                 // The node's records are being set aside as outdated, so stop all work that reads or counts
                 // them. Stop transfers too, because the records that they have merged are also set aside.
                 self.range_server = RangeServer::default();
-                self.rebalance.restart_moves(&shared.cx(), operations);
+                self.rebalance
+                    .restart_transfers_and_cleanup(&shared.cx(), operations);
                 shared.out.fail_delayed_acks(Limit::Quarantining);
                 put::forget_local_acks(operations, shared.cluster.me);
                 write_batch::abandon_all(&mut shared.cx(), operations);
@@ -231,12 +235,12 @@ impl Components {
             InternalEvent::ClearLossMarker(loss, mut batch) => {
                 self.derived_tables().invalidate_on_disk(loss, &mut batch);
                 let continuation = match loss {
-                    RecordLoss::Gap(_) => {
-                        AfterPersistAction::Gaps(GapChange::from_write_batch(&batch))
+                    RecordLossEvent::Gap(_) => {
+                        AfterPersistAction::Gaps(LostRangeChanges::from_write_batch(&batch))
                     }
-                    RecordLoss::Quarantine => AfterPersistAction::Quarantine,
+                    RecordLossEvent::Quarantine => AfterPersistAction::Quarantine,
                 };
-                shared.out.persist(batch, continuation);
+                shared.out.persist_node_state(batch, continuation);
             }
             InternalEvent::QuarantineEnded => {
                 // Discard the Merkle trees and all other state derived from the quarantined
@@ -244,7 +248,7 @@ impl Components {
                 self.anti_entropy = AntiEntropy::new(&shared.cluster, None);
                 self.gc.candidates = GcQueue::default();
                 self.derived_tables()
-                    .invalidate(&shared.cx(), RecordLoss::Quarantine);
+                    .invalidate(&shared.cx(), RecordLossEvent::Quarantine);
                 self.hints.reset_deliveries(now);
                 self.on_gc_epoch_raised(shared, 0..=u8::MAX);
                 self.directory.update_lifecycle(&mut shared.cx());
@@ -263,7 +267,7 @@ impl Components {
             }
             quorate_gossip::Output::Event(event @ MemberEvent::Changed(update)) => {
                 if update.state == MemberState::Up {
-                    shared.cluster.set_draining(update.node, false);
+                    shared.cluster.set_peer_draining(update.node, false);
                     self.hints.on_peer_up(&mut shared.cx(), update.node);
                 }
                 // Not every node may contact a slow peer that recovers: the handshakes would overload it.
@@ -274,7 +278,7 @@ impl Components {
                         .announce_directory(&mut shared.cx(), update.node);
                     self.send_progress(&mut shared.cx(), update.node);
                 }
-                shared.out.event(Event::Membership(event));
+                shared.out.emit_event(Event::Membership(event));
             }
         }
     }

@@ -28,7 +28,7 @@ use crate::{
         dispatch::begin_forwarded_write,
         peer_requests,
         range_read::{
-            page_server::PageCaller, query::delete_stale_index_entries,
+            page_server::PageRequester, query::delete_stale_index_entries,
             scan_rules::DerivedTableSources,
         },
         strong,
@@ -68,7 +68,7 @@ impl Components {
         match message {
             Message::Ring { id, message } => {
                 if let RingMessage::ProgressReport(progress) = &message {
-                    shared.cluster.set_draining(from, progress.draining);
+                    shared.cluster.set_peer_draining(from, progress.draining);
                     shared
                         .cluster
                         .set_ring_change_blocker(from, progress.blocking_condition);
@@ -110,13 +110,13 @@ impl Components {
                     indexes: &self.indexes,
                     logs: &self.feed_logs,
                 };
-                let caller = PageCaller { from, id, epoch };
+                let caller = PageRequester { from, id, epoch };
                 self.range_server
                     .serve(cx, sources, &mut self.watchers, caller, *request);
             }
             Message::StaleIndexEntries { entries } => delete_stale_index_entries(cx, entries),
             Message::Watch { id, request } => self.watchers.on_watch_request(cx, from, id, request),
-            Message::Status { id } => self.report_status(shared, from, id),
+            Message::Status { id } => self.send_status_to_peer(shared, from, id),
             // Handled earlier: Redis messages and load reports by the server, and relays by `receive`.
             Message::Relay(_) | Message::Redis { .. } | Message::Load(_) => {}
             Message::Tree { id, body } => self.route_merkle_message(cx, from, id, body),
@@ -201,7 +201,7 @@ impl Components {
         }
     }
 
-    fn report_status(&self, shared: &mut SharedState, to: NodeId, id: RpcId) {
+    fn send_status_to_peer(&self, shared: &mut SharedState, to: NodeId, id: RpcId) {
         let status = Box::new(
             StateView {
                 shared,
@@ -309,7 +309,7 @@ impl Components {
 
     /// Begins or ends draining, and tells the members. True if this changed anything.
     pub(super) fn set_drained(&mut self, shared: &mut SharedState, on: bool) -> bool {
-        let changed = shared.cluster.set_drained(on);
+        let changed = shared.cluster.set_operator_drain(on);
         if changed {
             self.broadcast_progress(&mut shared.cx());
         }

@@ -7,7 +7,7 @@ use quorate_wire::{ErrorBody, MaintenanceRequest, Request, Response, RingRequest
 use crate::{
     cluster::authorization::AccessRight,
     effect::{
-        node_io::{Output, RequestId},
+        node_io::{NodeOutput, RequestId},
         observability_event::Event,
     },
     maintain::agreement::{
@@ -17,7 +17,7 @@ use crate::{
     message::Principal,
     node::components::Components,
     runtime::context::{Origin, SharedState},
-    serve::dispatch::{admit, classify_urgency, dispatch_request, overload_error},
+    serve::dispatch::{check_admission_limits, classify_urgency, dispatch_request, overload_error},
 };
 
 impl Components {
@@ -29,7 +29,7 @@ impl Components {
         principal: &Principal,
         request: Request,
     ) {
-        match admit(&shared.cx(), &request, self.store_failed) {
+        match check_admission_limits(&shared.cx(), &request, self.store_failed) {
             Ok(bytes) => {
                 let urgency = classify_urgency(&shared.cx(), &request);
                 let origin = shared.load.begin_request(id, bytes, urgency);
@@ -38,9 +38,9 @@ impl Components {
                 }
             }
             Err(limit) => {
-                shared.out.event(Event::Rejected { limit });
+                shared.out.emit_event(Event::Rejected { limit });
                 let response = Response::Error(overload_error(limit, &request));
-                shared.out.push(Output::Reply { id, response });
+                shared.out.push(NodeOutput::Reply { id, response });
             }
         }
     }
@@ -56,7 +56,7 @@ impl Components {
         shared
             .cluster
             .access
-            .authorize(principal, AccessRight::required_for(&request))?;
+            .authorize(principal, AccessRight::required_for_request(&request))?;
         shared.cluster.check_admitted()?;
         if let Request::RingChange(change) = &request
             && let RingRequest::Stage(StagedChange::Remove { node }) = &change.action
@@ -116,7 +116,7 @@ impl Components {
     ) -> Result<(), ErrorBody> {
         let SharedState { cluster, out, .. } = shared;
         cluster.forget_node(out, name)?;
-        let own = self.own_progress(&shared.cx());
+        let own = self.own_ring_change_progress(&shared.cx());
         let mut status = ring_status(&shared.cx(), self.staging.staged(), &self.reports, &own);
         status.forgotten = true;
         status.note =

@@ -10,7 +10,7 @@ use quorate_wire::{ErrorBody, Response, RingRequest, WithTimeout};
 use crate::{
     effect::outbox::AfterPersistAction,
     maintain::{
-        agreement::{bucket_changes, ring_commands::RingCommand},
+        agreement::{bucket_changes, ring_commands::RingCommandHandler},
         rebalance::{node_rebuild, phases},
         transfer::plan::TransferReason,
     },
@@ -26,7 +26,7 @@ use crate::{
 
 impl Components {
     /// Starts any transfer, cleanup, rebuild or next ring change phase whose preconditions are met.
-    pub(super) fn start_due_work(&mut self, cx: &mut Cx<'_>) {
+    pub(super) fn start_due_ring_change_work(&mut self, cx: &mut Cx<'_>) {
         for ready in self.polling.take_ready_requests(cx, &self.reports) {
             let result = self.run_ring_command(cx, ready.origin, &ready.principal, &ready.request);
             if let Err(error) = result {
@@ -37,7 +37,7 @@ impl Components {
         if cx.replica.is_quarantining_records() {
             return;
         }
-        self.drive_cleanup(cx);
+        self.drive_moved_range_cleanup(cx);
         self.rebalance.clear_left_ring_flag_if_empty(cx);
         phases::propose_next_phase(
             cx,
@@ -49,8 +49,11 @@ impl Components {
         self.drive_transfers(cx);
     }
 
-    pub(super) fn drive_cleanup(&mut self, cx: &mut Cx<'_>) {
-        if self.rebalance.drive_cleanup(cx, &mut self.operations) {
+    pub(super) fn drive_moved_range_cleanup(&mut self, cx: &mut Cx<'_>) {
+        if self
+            .rebalance
+            .drive_unowned_cleanup(cx, &mut self.operations)
+        {
             self.reports.report_soon(cx.now.mono);
         }
     }
@@ -104,12 +107,12 @@ impl Components {
         self.directory.on_quarantine_timeout(cx);
         if self.directory.announce_if_due(cx) {
             self.drive_rebuild(cx);
-            self.directory.schedule_recheck(cx);
+            self.directory.recheck_while_uuid_unlisted(cx);
         }
         if self.reports.next_report_at() <= cx.now.mono {
             let transfers = &mut self.rebalance.transfers;
-            transfers.update_stalls(cx.cluster, &mut self.operations);
-            let own = self.own_progress(cx);
+            transfers.record_stall_causes(cx.cluster, &mut self.operations);
+            let own = self.own_ring_change_progress(cx);
             self.reports
                 .send(cx, &own, self.rebalance.holds_only_owned_records());
             self.polling.poll_if_due(cx, &self.reports, &own);
@@ -118,7 +121,7 @@ impl Components {
             self.leases
                 .cancel_abandoned(cx, &mut self.agreement, voters);
         }
-        self.start_due_work(cx);
+        self.start_due_ring_change_work(cx);
     }
 
     pub(super) fn propose_waiting_change(&mut self, cx: &mut Cx<'_>) {
@@ -139,11 +142,11 @@ impl Components {
         principal: &Principal,
         request: &WithTimeout<RingRequest>,
     ) -> Result<(), ErrorBody> {
-        let command = RingCommand {
+        let command = RingCommandHandler {
             origin,
             principal,
             deadline: cx.cluster.request_deadline(request.timeout_ms),
-            own_progress: &self.own_progress(cx),
+            own_progress: &self.own_ring_change_progress(cx),
             staging: &mut self.staging,
             agreement: &mut self.agreement,
             directory: &mut self.directory,
@@ -181,8 +184,10 @@ impl Components {
             }
             RingMessage::StaleEpoch(bytes) => {
                 let fencing = &mut self.fencing;
-                if let Some(newer) = fencing.on_stale_rejection(cx, operations, from, id, &bytes) {
-                    agreement.learn_config(cx, directory, newer);
+                if let Some(newer) =
+                    fencing.on_epoch_mismatch_reply(cx, operations, from, id, &bytes)
+                {
+                    agreement.persist_chosen_config(cx, directory, newer);
                 }
             }
             // No check is needed: `fencing` holds this request back until this node has adopted its epoch.
@@ -194,7 +199,7 @@ impl Components {
             RingMessage::ProgressReport(progress) => {
                 // A nonzero id requests our report. `on_progress_report` responds to a peer's first one in an
                 // epoch.
-                if id != RpcId(0) && self.reports.latest_from(from).is_some() {
+                if id != RpcId(0) && self.reports.latest_report_from(from).is_some() {
                     self.send_progress(cx, from);
                 }
                 self.on_progress_report(cx, from, &progress);
@@ -230,10 +235,10 @@ impl Components {
             // The peer may have adopted this configuration only after our last report, so report again.
             self.send_progress(cx, from);
         }
-        self.start_due_work(cx);
+        self.start_due_ring_change_work(cx);
     }
 
-    pub(super) fn own_progress(&self, cx: &Cx<'_>) -> RingChangeProgress {
+    pub(super) fn own_ring_change_progress(&self, cx: &Cx<'_>) -> RingChangeProgress {
         let staged = self.staging.staged_changes_hash();
         self.rebalance
             .own_progress(cx.cluster, cx.replica, cx.out, cx.governor, staged)
@@ -241,13 +246,13 @@ impl Components {
 
     /// Sends this node's ring change progress to a peer that may not have it yet.
     pub(super) fn send_progress(&self, cx: &mut Cx<'_>, node: NodeId) {
-        let progress = self.own_progress(cx);
+        let progress = self.own_ring_change_progress(cx);
         cx.send_ring_message(node, RpcId(0), RingMessage::ProgressReport(progress));
     }
 
     /// Immediately reports this node's progress to all peers.
     pub(super) fn broadcast_progress(&self, cx: &mut Cx<'_>) {
-        let progress = self.own_progress(cx);
+        let progress = self.own_ring_change_progress(cx);
         let mut peers = cx.cluster.config.members_of_both_rings();
         peers.extend(cx.cluster.pending_members.keys().copied());
         peers.retain(|node| *node != cx.cluster.me);

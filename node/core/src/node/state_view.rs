@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use quorate_gossip::MemberState;
 use quorate_ring::{
-    ClusterConfig, ClusterVersion, Member, NodeId, Partition, Phase, Placement, Voter,
+    ClusterConfig, ClusterVersion, ConfigVoter, Member, NodeId, Partition, Phase, Placement,
 };
 use quorate_wire::{
     BucketInfo, GcBlocker, JobKind, NodeCondition, NodeJob, NodeStatus, RingReply, UnderReplicated,
@@ -59,7 +59,7 @@ impl<'a> StateView<'a> {
     #[must_use]
     pub fn health_conditions(self) -> Vec<NodeCondition> {
         let cluster = &self.shared.cluster;
-        let mut all = cluster.conditions();
+        let mut all = cluster.own_health_conditions();
         all.extend(self.components.rebalance.refill.health_condition(cluster));
         all
     }
@@ -94,7 +94,7 @@ impl<'a> StateView<'a> {
         };
         cluster
             .ring
-            .members_in_site(cluster.site())
+            .members_in_site(cluster.own_site())
             .filter_map(with_address)
             .collect()
     }
@@ -132,8 +132,8 @@ impl<'a> StateView<'a> {
 
     /// This node, with the id of its data directory.
     #[must_use]
-    pub const fn own_data_directory_id(self) -> Voter {
-        Voter {
+    pub const fn own_data_directory_id(self) -> ConfigVoter {
+        ConfigVoter {
             node: self.shared.cluster.me,
             uuid: self.components.directory.uuid(),
         }
@@ -153,7 +153,7 @@ impl<'a> StateView<'a> {
             && directory.is_none_or(|directory| directory == uuid)
     }
 
-    pub(super) fn replica_report(self) -> RebuildSourceReport {
+    pub(super) fn rebuild_source_report(self) -> RebuildSourceReport {
         RebuildSourceReport {
             is_serving: self.shared.replica.lifecycle() == Lifecycle::Serving
                 && self.is_data_directory_trusted(),
@@ -170,7 +170,7 @@ impl<'a> StateView<'a> {
     /// The number of outstanding client requests, including those that other nodes forwarded.
     #[must_use]
     pub fn requests_in_flight(self) -> usize {
-        self.shared.load.requests + self.components.operations.forwarded_count()
+        self.shared.load.requests + self.components.operations.forwarded_request_count()
     }
 
     /// True if no ring change, cleanup or quarantine is in progress on this node.
@@ -191,7 +191,7 @@ impl<'a> StateView<'a> {
     #[must_use]
     pub fn members(self) -> Vec<Member> {
         let mut members = status::members(&self.shared.cluster);
-        members.retain(|member| !status::has_left(&self.shared.cluster, member.id));
+        members.retain(|member| !status::has_left_ring(&self.shared.cluster, member.id));
         members
     }
 
@@ -203,8 +203,8 @@ impl<'a> StateView<'a> {
 
     /// True if this node has left the ring and has not requested to rejoin.
     #[must_use]
-    pub fn has_left(self) -> bool {
-        status::has_left(&self.shared.cluster, self.shared.cluster.me)
+    pub fn has_left_ring(self) -> bool {
+        status::has_left_ring(&self.shared.cluster, self.shared.cluster.me)
     }
 
     /// The progress of this node in a ring change.
@@ -278,13 +278,13 @@ impl<'a> StateView<'a> {
     /// True unless a peer has stopped responding to this node.
     #[must_use]
     pub fn can_reach(self, node: NodeId) -> bool {
-        self.shared.cluster.reaches(node)
+        self.shared.cluster.can_reach(node)
     }
 
     /// Returns the data directory and boot counter by which gossip identifies this process.
     #[must_use]
     pub const fn gossip_process_id(self) -> (quorate_ring::NodeUuid, u64) {
-        self.shared.cluster.gossip.process_identity()
+        self.shared.cluster.gossip.data_dir_id_and_boot()
     }
 
     /// Returns the [`gossip_process_id`](Self::gossip_process_id) of the process that gossip sees running as
@@ -292,7 +292,7 @@ impl<'a> StateView<'a> {
     #[must_use]
     pub fn peer_gossip_process_id(self, node: NodeId) -> Option<(quorate_ring::NodeUuid, u64)> {
         let cluster = &self.shared.cluster;
-        let (row, _) = cluster.gossip.member(node)?;
+        let (row, _) = cluster.gossip.latest_member_update(node)?;
         cluster.is_seen_alive(node).then_some((row.uuid, row.boot))
     }
 
@@ -309,7 +309,7 @@ impl<'a> StateView<'a> {
         let cluster = &self.shared.cluster;
         let works_alone = cluster.is_majority_of_site(|_| true);
         let members = cluster.ring.members().iter();
-        let needed = members.filter(|member| !works_alone || member.site == cluster.site());
+        let needed = members.filter(|member| !works_alone || member.site == cluster.own_site());
         needed.map(|member| member.id).collect()
     }
 
@@ -318,7 +318,7 @@ impl<'a> StateView<'a> {
     ///
     /// Requiring all keys would be too strict: with two of five nodes down, some keys always lack a quorum.
     #[must_use]
-    pub fn has_quorum(self, bucket: &str) -> Option<bool> {
+    pub fn can_reach_bucket_quorum(self, bucket: &str) -> Option<bool> {
         let cluster = &self.shared.cluster;
         let bucket = cluster.catalogue.find(bucket).ok()?;
         if cluster.unreachable_members().next().is_none() {
@@ -332,14 +332,14 @@ impl<'a> StateView<'a> {
                     && bucket.info.site_count() > 1
         };
         let usable = |node| {
-            cluster.reaches(node) && !(bucket.mode_rules().uses_consensus() && abstains(node))
+            cluster.can_reach(node) && !(bucket.mode_rules().uses_consensus() && abstains(node))
         };
         Some(cluster.has_quorum_for_most_keys(&bucket, usable))
     }
 
     /// Returns the replication lag between this node and the replicas in each other site.
     #[must_use]
-    pub fn site_lags(self) -> Vec<quorate_wire::SiteLag> {
+    pub fn replication_lag_by_site(self) -> Vec<quorate_wire::SiteLag> {
         let lags = self.components.anti_entropy.site_lags(&self.shared.cluster);
         self.components.site_lags.fill_in_stored_lags(
             lags,
@@ -416,7 +416,7 @@ impl<'a> StateView<'a> {
 
     /// True if this node's Merkle tree covers all its stored records.
     #[must_use]
-    pub fn is_tree_ready(self) -> bool {
+    pub fn is_merkle_tree_ready(self) -> bool {
         self.components.anti_entropy.are_trees_built()
     }
 
@@ -435,7 +435,7 @@ impl<'a> StateView<'a> {
     ///
     /// [`Table::Trees`]: crate::storage::Table::Trees
     #[must_use]
-    pub fn audit_stored_tree(
+    pub fn audit_stored_merkle_tree(
         self,
         objects: &[(Bytes, Bytes)],
         trees: Vec<(Bytes, Bytes)>,
@@ -449,10 +449,10 @@ impl<'a> StateView<'a> {
     /// The number of hints kept for other nodes, and the bytes that count towards the limit on
     /// hints. None until all stored hints are indexed.
     #[must_use]
-    pub fn hints_held(self) -> Option<(usize, usize)> {
+    pub fn stored_hint_totals(self) -> Option<(usize, usize)> {
         let index = self.shared.replica.hint_index();
         index
-            .is_complete()
+            .has_indexed_all_hints()
             .then(|| (index.count(), index.bytes_used_and_limit().0))
     }
 
@@ -489,7 +489,7 @@ impl<'a> StateView<'a> {
     }
 
     /// The ring that requests are routed by.
-    pub fn ring_reply(self) -> RingReply {
+    pub fn routing_ring_reply(self) -> RingReply {
         RingReply {
             ring: self.shared.cluster.routing_ring().to_bytes().into(),
             state: self.shared.cluster.config.phase,
@@ -513,7 +513,7 @@ impl<'a> StateView<'a> {
     /// Returns the current size and the maximum of every bounded queue and table.
     #[must_use]
     pub fn queue_size_gauges(self) -> Gauges {
-        let (keys, store_bytes) = self.shared.replica.active_keys_and_bytes();
+        let (keys, store_bytes) = self.shared.replica.active_key_count_and_bytes();
         let postponed = self.components.fencing.postponed_count_and_limit();
         let hints = self.shared.replica.hint_index().bytes_used_and_limit();
         let lookups = self.components.hints.lookup_count_and_limit();
@@ -585,7 +585,7 @@ impl<'a> StateView<'a> {
                 pool.max_concurrent_reads(&self.shared.cluster.limits),
             ));
         }
-        gauges.extend(self.components.anti_entropy.sizes_and_limits());
+        gauges.extend(self.components.anti_entropy.structure_sizes_and_limits());
         gauges
     }
 
@@ -606,7 +606,7 @@ impl<'a> StateView<'a> {
         let rebuilding = self
             .shared
             .cluster
-            .must_rebuild(self.shared.replica.identity())
+            .must_rebuild_local_data(self.shared.replica.identity())
             || self.is_rebuilding();
         NodeStatus {
             name: self.shared.cluster.node_name(self.shared.cluster.me),
@@ -644,7 +644,7 @@ impl<'a> StateView<'a> {
                 .as_secs(),
             rebuilding,
             behind_keys,
-            site_lags: self.site_lags(),
+            site_lags: self.replication_lag_by_site(),
             building: self
                 .components
                 .indexes

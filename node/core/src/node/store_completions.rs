@@ -8,18 +8,18 @@ use quorate_wire::Limit;
 
 use crate::{
     effect::{
-        internal_message::OperationNotice,
+        internal_message::LocalResultNotice,
         observability_event::Event,
         outbox::{AfterPersistAction, ScanPurpose},
     },
-    maintain::data_directory::gc_epochs::{apply_stored_gc_epoch, restore_left_ring_flag},
+    maintain::data_directory::gc_epochs::{apply_stored_gc_epoch, undo_clearing_left_ring_flag},
     message::TrafficClass,
     node::components::Components,
     runtime::context::SharedState,
     serve::range_read::{page_server::send_digest, scan_rules::DerivedTableSources},
     storage::{
-        Completion, IoId, Unreadable,
-        lost_range::{Gap, GapChange, RecordLoss},
+        Completion, IoId, UnreadableError,
+        lost_range::{Gap, LostRangeChanges, RecordLossEvent},
     },
 };
 
@@ -44,28 +44,29 @@ impl Components {
                 {
                     return shared
                         .out
-                        .notify_operation(handle, OperationNotice::Records(values));
+                        .notify_operation(handle, LocalResultNotice::Records(values));
                 }
                 shared
                     .replica
                     .on_read_completed(shared.out.io_id_counter(), io_id, values);
             }
-            Completion::Written { io_id, durable } => match shared
-                .out
-                .take_after_persist_action(io_id)
-            {
-                Some(continuation) => self.run_after_durable_write(shared, io_id, continuation),
-                None => shared
-                    .replica
-                    .handle_written(shared.out.io_id_counter(), io_id, durable),
-            },
+            Completion::Written { io_id, durable } => {
+                match shared.out.take_after_persist_action(io_id) {
+                    Some(continuation) => self.run_after_durable_write(shared, io_id, continuation),
+                    None => shared.replica.on_store_write_completed(
+                        shared.out.io_id_counter(),
+                        io_id,
+                        durable,
+                    ),
+                }
+            }
             Completion::DiskFull { io_id } => self.on_write_disk_full(shared, io_id),
             Completion::Scanned { io_id, items, more } => {
                 self.route_scan_page(shared, io_id, items, more);
             }
             Completion::Failed { reason, .. } => {
                 self.store_failed = true;
-                shared.out.event(Event::StoreFailed { reason });
+                shared.out.emit_event(Event::StoreFailed { reason });
             }
         }
     }
@@ -85,7 +86,7 @@ impl Components {
             AfterPersistAction::SendDigest(receipt) => send_digest(cx, *receipt),
             AfterPersistAction::AdoptConfig(config) => self.adopt_config(shared, &config),
             AfterPersistAction::ChangesStaged(waiter) => {
-                self.staging.on_stored(cx, waiter);
+                self.staging.confirm_staged_changes_stored(cx, waiter);
                 shared
                     .cluster
                     .record_staged_joins(&mut shared.out, self.staging.staged());
@@ -93,7 +94,7 @@ impl Components {
             AfterPersistAction::Identity(identity) => {
                 if identity.uuid != self.directory.uuid() {
                     let gossip = &mut shared.cluster.gossip;
-                    gossip.set_process_identity(identity.uuid, identity.boot_count);
+                    gossip.set_data_dir_id_and_boot(identity.uuid, identity.boot_count);
                 }
                 self.directory
                     .on_identity_stored(&mut shared.cx(), identity);
@@ -130,7 +131,7 @@ impl Components {
 
     /// Handles a write that was rejected because the disk is full. No part of it was applied.
     fn on_write_disk_full(&mut self, shared: &mut SharedState, io_id: IoId) {
-        shared.out.event(Event::Rejected {
+        shared.out.emit_event(Event::Rejected {
             limit: Limit::DiskFull,
         });
         let continuation = shared.out.take_after_persist_action(io_id);
@@ -142,12 +143,14 @@ impl Components {
             Some(AfterPersistAction::Quarantine) => {
                 self.directory.on_quarantine_disk_full(cx);
             }
-            Some(AfterPersistAction::LeftRingCleared(left)) => restore_left_ring_flag(cx, left),
+            Some(AfterPersistAction::LeftRingCleared(left)) => {
+                undo_clearing_left_ring_flag(cx, left)
+            }
             Some(AfterPersistAction::TimestampLease) => {
                 shared.clock.on_timestamp_bound_written(io_id, false);
             }
             Some(AfterPersistAction::DerivedTable) => {
-                self.derived_tables().on_batch_rejected(cx, io_id)
+                self.derived_tables().on_batch_disk_full(cx, io_id)
             }
             Some(_) => {}
             None => {
@@ -166,14 +169,14 @@ impl Components {
         &mut self,
         shared: &mut SharedState,
         io_id: IoId,
-        page: Result<Vec<(Bytes, Bytes)>, Unreadable>,
+        page: Result<Vec<(Bytes, Bytes)>, UnreadableError>,
         more: bool,
     ) {
         let purpose = shared.out.take_scan_purpose(io_id);
         let cx = &mut shared.cx();
         match purpose {
             Some(ScanPurpose::Hints) => {
-                shared.replica.index_hints(&page, more);
+                shared.replica.index_scanned_hints(&page, more);
                 self.hints.on_page_scanned(&mut shared.cx(), &page, more);
             }
             Some(ScanPurpose::Trees) => {
@@ -202,7 +205,7 @@ impl Components {
                 self.operations.deliver_local_result(
                     cx,
                     handle,
-                    OperationNotice::ScanPage {
+                    LocalResultNotice::ScanPage {
                         io_id,
                         records: page,
                         more,
@@ -211,7 +214,7 @@ impl Components {
             }
             Some(ScanPurpose::Cleanup) => {
                 self.rebalance.on_cleanup_page(cx, io_id, page, more);
-                self.drive_cleanup(cx);
+                self.drive_moved_range_cleanup(cx);
             }
             Some(ScanPurpose::Quarantine) => {
                 self.directory.on_quarantine_page(cx, io_id, page, more);
@@ -221,17 +224,17 @@ impl Components {
         }
     }
 
-    fn on_lost_ranges_stored(&mut self, shared: &mut SharedState, change: GapChange) {
+    fn on_lost_ranges_stored(&mut self, shared: &mut SharedState, change: LostRangeChanges) {
         for gap in &change.closed {
             shared.cluster.gaps.retain(|open| open != gap);
             shared.replica.on_lost_range_recovered(*gap);
         }
         if change.opened.is_empty() {
             self.corruption_totals.repaired += change.closed.len() as u64;
-            shared.out.event(Event::GapRefilled);
+            shared.out.emit_event(Event::GapRefilled);
         }
         self.record_lost_ranges(shared, change.opened);
-        self.directory.schedule_quarantine_trim();
+        self.directory.schedule_redundant_record_purge();
         self.reports.report_soon(shared.cluster.now.mono);
     }
 
@@ -247,7 +250,7 @@ impl Components {
                     shared.replica.on_range_lost(shared.out.io_id_counter());
                 }
                 self.derived_tables()
-                    .invalidate(&shared.cx(), RecordLoss::Gap(gap));
+                    .invalidate(&shared.cx(), RecordLossEvent::Gap(gap));
                 self.corruption_totals.found += u64::from(!self.rebalance.refill.is_known_gap(gap));
                 // The store has moved the readable rows that may be outdated into the quarantine.
                 self.directory.schedule_quarantine_count();

@@ -29,7 +29,11 @@ const TIMERS: &[Timer] = &[
     },
     Timer {
         deadline: |components, _| components.operations.next_timeout(),
-        fire: |components, shared| components.operations.wake_due(&mut shared.cx()),
+        fire: |components, shared| {
+            components
+                .operations
+                .wake_timed_out_operations(&mut shared.cx())
+        },
     },
     Timer {
         // An unadmitted node must not probe: it would mark all members down, and gossip that once admitted.
@@ -40,12 +44,14 @@ const TIMERS: &[Timer] = &[
     },
     Timer {
         deadline: |components, shared| {
-            unless_quarantining(shared, components.anti_entropy.poll_timeout())
+            suspend_while_quarantining(shared, components.anti_entropy.poll_timeout())
         },
         fire: run_anti_entropy,
     },
     Timer {
-        deadline: |components, shared| unless_quarantining(shared, components.hints.poll_timeout()),
+        deadline: |components, shared| {
+            suspend_while_quarantining(shared, components.hints.poll_timeout())
+        },
         fire: |components, shared| components.hints.deliver(&mut shared.cx()),
     },
     Timer {
@@ -56,7 +62,9 @@ const TIMERS: &[Timer] = &[
         },
     },
     Timer {
-        deadline: |components, shared| unless_quarantining(shared, components.gc.next_timeout()),
+        deadline: |components, shared| {
+            suspend_while_quarantining(shared, components.gc.next_timeout())
+        },
         fire: |components, shared| {
             let unclean = components.reports.departed_node_with_data(&shared.cx());
             components.gc.on_timeout(&mut shared.cx(), unclean);
@@ -95,7 +103,7 @@ pub(super) fn fire_due(components: &mut Components, shared: &mut SharedState) {
 }
 
 /// Suspends a timer whose work reads records, while the node is quarantining its records.
-fn unless_quarantining(shared: &SharedState, deadline: Instant) -> Option<Instant> {
+fn suspend_while_quarantining(shared: &SharedState, deadline: Instant) -> Option<Instant> {
     (!shared.replica.is_quarantining_records()).then_some(deadline)
 }
 
@@ -109,8 +117,8 @@ fn run_anti_entropy(components: &mut Components, shared: &mut SharedState) {
             load,
             ..
         } = shared;
-        governor.set_max_round_trip(cluster.gossip.round_trip_max());
-        governor.tick(now, load.requests, cluster.limits.requests_max);
+        governor.set_max_round_trip(cluster.gossip.longest_member_rtt());
+        governor.adjust_share_if_window_ended(now, load.requests, cluster.limits.requests_max);
     }
     let recovering = components.operations.corrupt_record_recoveries().len();
     components

@@ -104,7 +104,7 @@ impl RangeWriteTrackers {
 
     /// True if the store certainly lacks the key. The result is valid only until the next job runs. Keys must
     /// be checked in ascending order.
-    pub(crate) fn prove_absent(
+    pub(crate) fn is_certainly_absent(
         &mut self,
         tracker: &RangeWriteTracker,
         gaps: &[Gap],
@@ -127,8 +127,8 @@ impl RangeWriteTrackers {
     }
 
     /// True if the key has not been written since before the scan. The conditions of
-    /// [`prove_absent`](Self::prove_absent) apply.
-    pub(crate) fn prove_unchanged(
+    /// [`is_certainly_absent`](Self::is_certainly_absent) apply.
+    pub(crate) fn is_unchanged_since_scan(
         &mut self,
         tracker: &RangeWriteTracker,
         store_key: Bytes,

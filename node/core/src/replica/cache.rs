@@ -167,7 +167,7 @@ impl RecordCache {
         entry.stored_bytes = stored_bytes;
         self.bytes += size;
         while self.bytes > self.bytes_max {
-            self.evict_next();
+            self.run_clock_eviction_step();
         }
     }
 
@@ -182,7 +182,7 @@ impl RecordCache {
     }
 
     /// One step of CLOCK eviction: evicts the next record, unless it was used since the last visit.
-    fn evict_next(&mut self) {
+    fn run_clock_eviction_step(&mut self) {
         let cache_key = self
             .eviction_queue
             .pop_front()

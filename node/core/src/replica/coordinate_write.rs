@@ -10,19 +10,20 @@ use smallvec::SmallVec;
 
 use super::{
     Replica,
-    key_job::{ActiveKey, AwaitedStoreWrite, Caller, JobResult, Rejection, WriteIntent},
+    key_job::{ActiveKey, AwaitedStoreWrite, ClientWriteJob, JobRequester, JobResult, Rejection},
     local_record::{LocalRecord, encode_record},
     record_location::Location,
     size_limit::check_record_size,
 };
 use crate::{
     model::versions::{
-        ApplyOutcome, MergeOutcome, OpId, RemoteMergeError, VersionSet, VersionWrite, WriteChecks,
-        counter::{AckState, IncrementArgs},
+        ClientPutOrDelete, ClientWriteOutcome, MergeOutcome, OpId, RemoteMergeError, VersionSet,
+        WriteConstraints,
+        counter::{IncrementAckState, IncrementArgs},
         merge_remote_state, merge_with_actor_rule,
         mode::{
             WriteEffect,
-            backup_restore::{self, RestoreAs, RestorePayload},
+            backup_restore::{self, RestoreMethod, RestorePayload},
             document, lww, or_set, siblings,
         },
     },
@@ -30,14 +31,14 @@ use crate::{
 };
 
 impl Replica {
-    pub(super) fn coordinate(
+    pub(super) fn run_client_write_job(
         &mut self,
         entry: &mut ActiveKey,
         location: &Location,
-        caller: Caller,
-        intent: WriteIntent,
+        caller: JobRequester,
+        intent: ClientWriteJob,
     ) -> AwaitedStoreWrite {
-        match self.try_coordinate(entry, location, intent) {
+        match self.try_apply_client_write(entry, location, intent) {
             Ok((result, waits)) => {
                 self.job_results
                     .push_back((caller, location.clone(), result));
@@ -50,11 +51,11 @@ impl Replica {
         }
     }
 
-    fn try_coordinate(
+    fn try_apply_client_write(
         &mut self,
         entry: &mut ActiveKey,
         location: &Location,
-        mut intent: WriteIntent,
+        mut intent: ClientWriteJob,
     ) -> Result<(JobResult, AwaitedStoreWrite), Rejection> {
         if location.is_hint() {
             let gc_epoch = self.gc_epoch(location.key.token);
@@ -66,7 +67,8 @@ impl Replica {
         let merged = match (&entry.latest, &intent.base) {
             (LocalRecord::Unreadable, None) if suspect => return Err(Rejection::Unreadable),
             (latest, Some(base)) => {
-                let received = self.merge_received(location, latest.version_set(), base.clone())?;
+                let received =
+                    self.merge_received_state(location, latest.version_set(), base.clone())?;
                 // If the key is absent here and the other replicas' state is empty too, the key stays
                 // absent.
                 let nothing = received.version_set.version_vector().is_empty();
@@ -81,7 +83,7 @@ impl Replica {
         let seen = local.as_deref();
         let write = &intent.write;
         let replaces = intent.effect.rules().replaces_context;
-        let is_known = seen.is_some_and(|local| local.find_op(write.op).is_some());
+        let is_known = seen.is_some_and(|local| local.find_applied_op(write.op).is_some());
         let retry = (is_known && replaces).then(|| write.clone());
         let mut op_ids = SmallVec::<[OpId; 2]>::new();
         if replaces {
@@ -93,7 +95,7 @@ impl Replica {
         let has_one_op = !matches!(intent.effect, WriteEffect::Restore(_));
         let (bytes_max, now_ms) = (intent.record_bytes_max(), write.now_ms);
         match self.apply_write_by_mode(location, seen, intent)? {
-            ApplyOutcome::NewVersion {
+            ClientWriteOutcome::NewVersion {
                 dot,
                 version_set,
                 rule,
@@ -109,14 +111,18 @@ impl Replica {
                     delta
                 });
                 let count = counted_at_ms
-                    .and_then(|now_ms| version_set.rules().count_changes(seen, now_ms));
+                    .and_then(|now_ms| version_set.rules().count_changed_fields(seen, now_ms));
                 let new = encode_record(&location.key, version_set, suspect);
                 let LocalRecord::Present(stored) = &new else {
                     unreachable!("just encoded")
                 };
                 // A rejected increment has never left this node, so it needs no tracking.
-                check_record_size(&location.key, seen, stored, bytes_max, now_ms)
-                    .inspect_err(|_| self.counters.record_ack_state(dot, AckState::Acknowledged))?;
+                check_record_size(&location.key, seen, stored, bytes_max, now_ms).inspect_err(
+                    |_| {
+                        self.counters
+                            .record_ack_state(dot, IncrementAckState::Acknowledged)
+                    },
+                )?;
                 let result = JobResult::Coordinated {
                     dot: Some(dot),
                     changes: count,
@@ -129,7 +135,7 @@ impl Replica {
                 entry.latest = new;
                 Ok((result, AwaitedStoreWrite::ForNextWrite))
             }
-            ApplyOutcome::AlreadyApplied => {
+            ClientWriteOutcome::AlreadyApplied => {
                 let mut known = local.expect("the key knows the operation").into_owned();
                 if let Some(retry) = retry {
                     let issued_ms = retry.written_at_ms;
@@ -156,9 +162,9 @@ impl Replica {
                 };
                 Ok((result, waits))
             }
-            ApplyOutcome::OpIdReused => Err(Rejection::OpIdReused),
-            ApplyOutcome::TooOld => Err(Rejection::TooOld),
-            ApplyOutcome::LeaseExhausted => Err(Rejection::Limit(Limit::EpochLease)),
+            ClientWriteOutcome::OpIdReused => Err(Rejection::OpIdReused),
+            ClientWriteOutcome::TooOld => Err(Rejection::TooOld),
+            ClientWriteOutcome::LeaseExhausted => Err(Rejection::Limit(Limit::EpochLease)),
         }
     }
 
@@ -167,8 +173,8 @@ impl Replica {
         &mut self,
         location: &Location,
         local: Option<&VersionSet>,
-        intent: WriteIntent,
-    ) -> Result<ApplyOutcome, Rejection> {
+        intent: ClientWriteJob,
+    ) -> Result<ClientWriteOutcome, Rejection> {
         let write = intent.write;
         let checks = &intent.checks;
         let allocator = &mut self.dot_allocator;
@@ -199,13 +205,13 @@ impl Replica {
         &mut self,
         location: &Location,
         local: Option<&VersionSet>,
-        write: &VersionWrite,
-        checks: &WriteChecks,
+        write: &ClientPutOrDelete,
+        checks: &WriteConstraints,
         increment: Option<IncrementArgs>,
-    ) -> Result<ApplyOutcome, Rejection> {
+    ) -> Result<ClientWriteOutcome, Rejection> {
         checks.check_disk_and_precondition(local, write)?;
         let gc_epoch = self.gc_epoch(location.key.token);
-        self.counters.apply(
+        self.counters.apply_increment_or_delete(
             &mut self.dot_allocator,
             location,
             gc_epoch,
@@ -217,7 +223,7 @@ impl Replica {
 
     /// Merges a received state into the local one. Merging into a counter's hint never starts a new actor,
     /// because a fallback tracks its last dot in memory instead (see `fallback_shards`).
-    pub(super) fn merge_received(
+    pub(super) fn merge_received_state(
         &mut self,
         location: &Location,
         local: Option<&VersionSet>,
@@ -234,24 +240,26 @@ impl Replica {
         &mut self,
         location: &Location,
         local: Option<&VersionSet>,
-        mut write: VersionWrite,
-        checks: &WriteChecks,
+        mut write: ClientPutOrDelete,
+        checks: &WriteConstraints,
         payload: &RestorePayload,
-    ) -> Result<ApplyOutcome, Rejection> {
-        if local.is_some_and(|local| payload.is_applied(local, &write)) {
-            return Ok(ApplyOutcome::AlreadyApplied);
+    ) -> Result<ClientWriteOutcome, Rejection> {
+        if local.is_some_and(|local| payload.is_already_restored(local, &write)) {
+            return Ok(ClientWriteOutcome::AlreadyApplied);
         }
         payload.check_disk_and_unchanged(local, &write, checks)?;
         // The key is unchanged, so it cannot have applied and forgotten an earlier attempt.
         write.sent_ms = None;
         match &payload.restore_as {
-            RestoreAs::Versions => Ok(payload.put_versions(local, &mut self.dot_allocator, write)),
-            RestoreAs::Document(layers) => {
-                payload.put_document(local, &mut self.dot_allocator, &write, layers)
+            RestoreMethod::Versions => {
+                Ok(payload.restore_versions(local, &mut self.dot_allocator, write))
             }
-            RestoreAs::Counter(increment) => {
+            RestoreMethod::Document(layers) => {
+                payload.restore_document(local, &mut self.dot_allocator, &write, layers)
+            }
+            RestoreMethod::Counter(increment) => {
                 let cleared = local
-                    .map(|local| backup_restore::cleared_counter(local, &write.context))
+                    .map(|local| backup_restore::without_seen_increments(local, &write.context))
                     .transpose()?;
                 self.apply_counter_write(
                     location,

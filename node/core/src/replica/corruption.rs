@@ -79,7 +79,7 @@ impl CorruptionTracker {
     }
 
     /// Returns the id of the newest corruption.
-    pub(super) const fn last_id(&self) -> CorruptionId {
+    pub(super) const fn newest_corruption_id(&self) -> CorruptionId {
         CorruptionId(self.last_id)
     }
 
@@ -101,7 +101,7 @@ impl CorruptionTracker {
             Corruption::Suspect(_) => (false, true),
         };
         if again {
-            self.on_recovered(location);
+            self.on_record_repaired(location);
         }
         if self.by_location.contains_key(location) {
             return;
@@ -142,7 +142,7 @@ impl CorruptionTracker {
     }
 
     /// Records that a complete record is being written, which repairs the corruption.
-    pub(super) fn on_recovered(&mut self, location: &Location) {
+    pub(super) fn on_record_repaired(&mut self, location: &Location) {
         if let Some(tracked) = self.by_location.remove(location) {
             self.by_id.remove(&tracked.id);
         }
@@ -187,7 +187,7 @@ mod tests {
         let mut corruptions = CorruptionTracker::new(8);
         corruptions.on_corruption_found(&unreadable(1));
         let first = corruptions.corruption_id_at(&location(1));
-        corruptions.on_recovered(&location(1));
+        corruptions.on_record_repaired(&location(1));
         assert_eq!(corruptions.corruption_id_at(&location(1)), None);
         corruptions.on_corruption_found(&unreadable(1));
         assert!(first < corruptions.corruption_id_at(&location(1)));

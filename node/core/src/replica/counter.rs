@@ -5,27 +5,31 @@ use std::collections::BTreeMap;
 use quorate_wire::Limit;
 
 use super::{
-    fallback_counter_shards::{FallbackShards, LastWrite},
-    key_job::{Rejection, WriteIntent},
+    fallback_counter_shards::{FallbackShards, LastFallbackWrite},
+    key_job::{ClientWriteJob, Rejection},
     record_location::Location,
 };
 use crate::model::{
     gc_epoch::GcEpoch,
     limits::Limits,
     versions::{
-        Actor, ApplyOutcome, Dot, DotAllocator, NewActorRule, VersionSet, VersionWrite,
-        counter::{AckState, Counter, CounterRejection, Increment, IncrementArgs, TtlWindowEnd},
+        Actor, ClientPutOrDelete, ClientWriteOutcome, Dot, DotAllocator, NewActorReason,
+        VersionSet,
+        counter::{
+            Counter, CounterRejection, IncrementAckState, IncrementArgs, IncrementIdentity,
+            TtlWindowEnd,
+        },
     },
 };
 
 /// Maximum unacknowledged increments that a node tracks. At the limit, it starts new shards in all counters.
-const UNACKNOWLEDGED_MAX: usize = 16_384;
+const UNACKED_INCREMENTS_MAX: usize = 16_384;
 
 #[derive(Debug)]
 pub(crate) struct CounterWriteState {
     /// The increments that this process has coordinated but not acknowledged. They may be retried late, so
     /// they are moved to `Counter::duplicates` when their shard evicts them.
-    unacknowledged: BTreeMap<Dot, AckState>,
+    unacknowledged: BTreeMap<Dot, IncrementAckState>,
     pub(crate) fallback_shards: FallbackShards,
     /// See [`Limits::recent_increments`].
     recent_increments: usize,
@@ -44,26 +48,26 @@ impl CounterWriteState {
     }
 
     /// Applies an increment, or a delete if there is no `args`, to the merged state of the key.
-    pub(super) fn apply(
+    pub(super) fn apply_increment_or_delete(
         &mut self,
         allocator: &mut DotAllocator,
         location: &Location,
         gc_epoch: GcEpoch,
         local: Option<&VersionSet>,
-        write: &VersionWrite,
+        write: &ClientPutOrDelete,
         args: Option<IncrementArgs>,
-    ) -> Result<ApplyOutcome, Rejection> {
+    ) -> Result<ClientWriteOutcome, Rejection> {
         let mut counter = local
             .and_then(VersionSet::counter)
             .cloned()
             .unwrap_or_default();
-        let increment = args.map(|args| Increment {
+        let increment = args.map(|args| IncrementIdentity {
             op: write.op.hash(),
             amount: args.amount,
         });
         let at_ms = write.written_at_ms;
         let admitted = match (increment, &write.context.counter) {
-            (Some(increment), _) => counter.check_retry(
+            (Some(increment), _) => counter.check_retry_is_safe(
                 increment,
                 write.sent_ms.unwrap_or(at_ms),
                 write.sent_ms.is_some(),
@@ -73,10 +77,10 @@ impl CounterWriteState {
             (None, None) => Ok(()),
         };
         if admitted == Err(CounterRejection::AlreadyApplied) {
-            return Ok(ApplyOutcome::AlreadyApplied);
+            return Ok(ClientWriteOutcome::AlreadyApplied);
         }
         admitted.map_err(Rejection::from)?;
-        if self.unacknowledged.len() >= UNACKNOWLEDGED_MAX {
+        if self.unacknowledged.len() >= UNACKED_INCREMENTS_MAX {
             // Retired shards never evict increments, so their unacknowledged ones need no more tracking.
             allocator.retire_actors();
             self.unacknowledged.clear();
@@ -104,14 +108,14 @@ impl CounterWriteState {
                 self.recent_increments,
                 |dot| self.increment_ack_state(dot),
             )?;
-            self.unacknowledged.insert(dot, AckState::Pending);
+            self.unacknowledged.insert(dot, IncrementAckState::Pending);
             dot
         } else {
             counter.deleted_ms = counter.deleted_ms.max(at_ms);
             counter.next_dot(actor)
         };
         if location.is_hint() {
-            let last = LastWrite {
+            let last = LastFallbackWrite {
                 dot,
                 gc_epoch,
                 at_ms,
@@ -120,7 +124,7 @@ impl CounterWriteState {
                 .record_hinted_write(&location.key, last);
         }
         let version_set = VersionSet::from_counter(counter);
-        Ok(ApplyOutcome::NewVersion {
+        Ok(ClientWriteOutcome::NewVersion {
             dot,
             version_set,
             rule,
@@ -136,7 +140,7 @@ impl CounterWriteState {
         local: Option<&VersionSet>,
         counter: &Counter,
         new_end: TtlWindowEnd,
-    ) -> Result<(Actor, Option<NewActorRule>), Rejection> {
+    ) -> Result<(Actor, Option<NewActorReason>), Rejection> {
         let proof;
         let vector = if location.is_hint() {
             proof = local.and_then(|hint| {
@@ -160,9 +164,11 @@ impl CounterWriteState {
         actor.map_err(|_| Rejection::Limit(Limit::EpochLease))
     }
 
-    fn increment_ack_state(&self, dot: Dot) -> AckState {
+    fn increment_ack_state(&self, dot: Dot) -> IncrementAckState {
         let ack_state = self.unacknowledged.get(&dot);
-        ack_state.copied().unwrap_or(AckState::Acknowledged)
+        ack_state
+            .copied()
+            .unwrap_or(IncrementAckState::Acknowledged)
     }
 
     /// Merges the counter's last delivered hint into the write's base, so that a fallback can reuse its
@@ -171,7 +177,7 @@ impl CounterWriteState {
         &self,
         location: &Location,
         gc_epoch: GcEpoch,
-        intent: &mut WriteIntent,
+        intent: &mut ClientWriteJob,
     ) {
         let at_ms = intent.write.written_at_ms;
         let hint = self
@@ -184,8 +190,10 @@ impl CounterWriteState {
     }
 
     /// Records whether the increment with this dot was acknowledged. Ignores other writes.
-    pub(crate) fn record_ack_state(&mut self, dot: Dot, ack_state: AckState) {
-        if self.unacknowledged.remove(&dot).is_some() && ack_state == AckState::Unacknowledged {
+    pub(crate) fn record_ack_state(&mut self, dot: Dot, ack_state: IncrementAckState) {
+        if self.unacknowledged.remove(&dot).is_some()
+            && ack_state == IncrementAckState::Unacknowledged
+        {
             self.unacknowledged.insert(dot, ack_state);
         }
     }

@@ -2,7 +2,7 @@
 
 use super::{
     Replica,
-    key_job::{ActiveKey, AwaitedStoreWrite, Caller, CounterCompactionVote, Rejection},
+    key_job::{ActiveKey, AwaitedStoreWrite, CompactionVoteRequest, JobRequester, Rejection},
     local_record::encode_record,
     record_location::Location,
 };
@@ -16,7 +16,7 @@ impl Replica {
     /// under a temporary UUID, or has exhausted its reserved numbers.
     pub(crate) fn next_compaction_number(&mut self) -> Option<u64> {
         let is_own = self.dot_allocator.uuid() == self.identity.uuid;
-        is_own.then(|| self.dot_allocator.allocate_epoch().ok())?
+        is_own.then(|| self.dot_allocator.allocate_actor_epoch().ok())?
     }
 
     /// Votes for a counter compaction if the local shards match the proposal. The vote counts once on disk.
@@ -24,8 +24,8 @@ impl Replica {
         &mut self,
         entry: &mut ActiveKey,
         location: &Location,
-        caller: Caller,
-        vote: &CounterCompactionVote,
+        caller: JobRequester,
+        vote: &CompactionVoteRequest,
     ) -> AwaitedStoreWrite {
         let base = &vote.base;
         let uuid = self.dot_allocator.uuid();
@@ -48,7 +48,7 @@ impl Replica {
         &mut self,
         entry: &mut ActiveKey,
         location: &Location,
-        caller: Caller,
+        caller: JobRequester,
         base: CompactedBase,
     ) -> AwaitedStoreWrite {
         self.update_intact_counter(entry, location, caller, |counter| {
@@ -61,7 +61,7 @@ impl Replica {
         &mut self,
         entry: &mut ActiveKey,
         location: &Location,
-        caller: Caller,
+        caller: JobRequester,
         change: impl FnOnce(&mut Counter) -> bool,
     ) -> AwaitedStoreWrite {
         let intact = entry

@@ -11,7 +11,7 @@ use super::{
     Replica,
     corruption::CorruptionTracker,
     hint_index::HintIndex,
-    key_job::{WritePurpose, next_io_id},
+    key_job::{StoreWritePurpose, next_io_id},
 };
 use crate::{
     model::{
@@ -58,7 +58,7 @@ impl Replica {
 
     /// Adds a checkpoint (an incarnation) with the random number `nonce` to the data directory's identity.
     /// Peers use it to detect a rolled-back or copied directory. The caller must store the returned identity.
-    pub(crate) fn next_incarnation(&mut self, nonce: u64) -> Identity {
+    pub(crate) fn start_next_incarnation(&mut self, nonce: u64) -> Identity {
         self.identity.incarnations = self.identity.incarnations.with_next_incarnation(nonce);
         self.identity_to_store()
     }
@@ -128,7 +128,7 @@ impl Replica {
         });
         self.slice.close_batch();
         self.pending_writes
-            .insert(io_id, WritePurpose::EpochLease { uuid, end });
+            .insert(io_id, StoreWritePurpose::EpochLease { uuid, end });
     }
 
     pub(super) fn on_actor_epochs_reserved(&mut self, uuid: NodeUuid, end: u64) {

@@ -30,7 +30,7 @@ const ENTRY_OVERHEAD_BYTES: usize = 2_048;
 
 /// The last write that this node has coordinated for a counter, as a fallback.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct LastWrite {
+pub(super) struct LastFallbackWrite {
     pub(super) dot: Dot,
     /// The GC epoch of the key at that time.
     pub(super) gc_epoch: GcEpoch,
@@ -42,10 +42,10 @@ pub(super) struct LastWrite {
 #[derive(Debug, Default)]
 pub(crate) struct FallbackShards {
     /// This node's last write to each counter whose hint is not yet delivered.
-    hinted_writes: BTreeMap<RecordKey, LastWrite>,
+    hinted_writes: BTreeMap<RecordKey, LastFallbackWrite>,
     hinted_max: usize,
     /// The writes whose hint was delivered, each with that hint.
-    delivered_hints: BTreeMap<RecordKey, (LastWrite, VersionSet)>,
+    delivered_hints: BTreeMap<RecordKey, (LastFallbackWrite, VersionSet)>,
     /// The bytes that have entered `delivered_hints` since it was last cleared.
     delivered_bytes: usize,
 }
@@ -65,7 +65,7 @@ impl FallbackShards {
     }
 
     /// Remembers a write that has just entered a hint.
-    pub(super) fn record_hinted_write(&mut self, key: &RecordKey, write: LastWrite) {
+    pub(super) fn record_hinted_write(&mut self, key: &RecordKey, write: LastFallbackWrite) {
         self.delivered_hints.remove(key);
         self.hinted_writes.insert(key.deep_copy(), write);
         if self.hinted_writes.len() > self.hinted_max {
@@ -74,7 +74,12 @@ impl FallbackShards {
     }
 
     /// Caches a delivered hint of size `bytes`, if it contains this node's last write to the counter.
-    pub(super) fn keep_delivered_hint(&mut self, key: &RecordKey, hint: &VersionSet, bytes: usize) {
+    pub(super) fn cache_delivered_hint(
+        &mut self,
+        key: &RecordKey,
+        hint: &VersionSet,
+        bytes: usize,
+    ) {
         let last = self.hinted_writes.get(key).copied();
         let Some(last) = last.filter(|last| hint.version_vector().covers(last.dot)) else {
             return;
@@ -114,7 +119,7 @@ impl FallbackShards {
         state.version_vector().covers(last.dot).then_some(vector)
     }
 
-    fn last_write(&self, key: &RecordKey, gc_epoch: GcEpoch) -> Option<&LastWrite> {
+    fn last_write(&self, key: &RecordKey, gc_epoch: GcEpoch) -> Option<&LastFallbackWrite> {
         let delivered = self.delivered_hints.get(key).map(|(last, _)| last);
         let last = self.hinted_writes.get(key).or(delivered)?;
         (last.gc_epoch == gc_epoch).then_some(last)
@@ -146,7 +151,7 @@ mod tests {
         let mut shards = FallbackShards::new(1);
         shards.record_hinted_write(
             &key,
-            LastWrite {
+            LastFallbackWrite {
                 dot,
                 gc_epoch: GcEpoch::new(5),
                 at_ms: 0,
@@ -156,8 +161,8 @@ mod tests {
             shards.last_own_dot_vector(&key, GcEpoch::new(5), &older),
             None
         );
-        shards.keep_delivered_hint(&key, &older, 0);
-        shards.keep_delivered_hint(&key, &hint, 0);
+        shards.cache_delivered_hint(&key, &older, 0);
+        shards.cache_delivered_hint(&key, &hint, 0);
         assert_eq!(
             shards.delivered_hint(&key, GcEpoch::new(5), SHARD_REUSE_IDLE_MAX_MS),
             Some(&hint)

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::{
     Replica,
-    key_job::{ActiveKey, Caller, GcRequest, JobResult, Rejection},
+    key_job::{ActiveKey, GcRequest, JobRequester, JobResult, Rejection},
     local_record::{LocalRecord, encode_record},
     record_location::Location,
 };
@@ -19,7 +19,7 @@ impl Replica {
         io_ids: &mut u64,
         entry: &mut ActiveKey,
         location: &Location,
-        caller: Caller,
+        caller: JobRequester,
         request: GcRequest,
     ) {
         assert!(
@@ -53,7 +53,7 @@ impl Replica {
         self.store_latest_state(io_ids, entry, location, None, [(caller, None)].into());
     }
 
-    fn reject_gc(&mut self, location: &Location, caller: Caller) {
+    fn reject_gc(&mut self, location: &Location, caller: JobRequester) {
         self.reject_job(caller, location.clone(), Rejection::PreconditionFailed);
     }
 }

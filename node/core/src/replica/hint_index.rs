@@ -38,7 +38,7 @@ pub(super) struct IndexedHint {
 
 /// The hints that this node keeps for one other replica.
 #[derive(Debug, Default)]
-pub(super) struct HintBacklog {
+pub(super) struct HintsForOwner {
     pub(super) keys: BTreeMap<RecordKey, IndexedHint>,
     bytes: usize,
 }
@@ -46,7 +46,7 @@ pub(super) struct HintBacklog {
 /// The index of stored hints.
 #[derive(Debug)]
 pub(crate) struct HintIndex {
-    pub(super) by_owner: LiteMap<NodeId, HintBacklog>,
+    pub(super) by_owner: LiteMap<NodeId, HintsForOwner>,
     bytes: usize,
     /// Total bytes of the hint writes that the store has not completed.
     bytes_in_flight: usize,
@@ -57,7 +57,7 @@ pub(crate) struct HintIndex {
 
 /// Totals of the hints that this node keeps for one other replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct HintSummary {
+pub(crate) struct OwnerHintTotals {
     pub(crate) owner: NodeId,
     pub(crate) count: usize,
     pub(crate) bytes: usize,
@@ -87,13 +87,13 @@ impl HintIndex {
     }
 
     /// True if the index contains all stored hints.
-    pub(crate) const fn is_complete(&self) -> bool {
+    pub(crate) const fn has_indexed_all_hints(&self) -> bool {
         self.complete
     }
 
     /// Marks the index as complete: every stored hint was passed to
     /// [`add_scanned_hint`](Self::add_scanned_hint).
-    pub(super) const fn mark_complete(&mut self) {
+    pub(super) const fn mark_all_hints_indexed(&mut self) {
         self.complete = true;
     }
 
@@ -114,14 +114,16 @@ impl HintIndex {
     }
 
     /// Returns the totals of the stored hints, for each replica that they are meant for.
-    pub(crate) fn totals_by_owner(&self) -> impl Iterator<Item = HintSummary> + '_ {
-        self.by_owner.iter().map(|(owner, backlog)| HintSummary {
-            owner: *owner,
-            count: backlog.keys.len(),
-            bytes: backlog.bytes,
-            // The hints are ordered by key, not by age. So estimate the oldest from the first thousand.
-            oldest_ms: backlog.keys.values().take(1_000).map(|k| k.since_ms).min(),
-        })
+    pub(crate) fn totals_by_owner(&self) -> impl Iterator<Item = OwnerHintTotals> + '_ {
+        self.by_owner
+            .iter()
+            .map(|(owner, backlog)| OwnerHintTotals {
+                owner: *owner,
+                count: backlog.keys.len(),
+                bytes: backlog.bytes,
+                // The hints are ordered by key, not by age. So estimate the oldest from the first thousand.
+                oldest_ms: backlog.keys.values().take(1_000).map(|k| k.since_ms).min(),
+            })
     }
 
     /// Returns, in order, the keys above `after` and the sizes of the hints that this node keeps for `owner`.
@@ -140,7 +142,7 @@ impl HintIndex {
 
     /// Returns the replicas for which this node keeps a hint of the key.
     pub(crate) fn owners_hinted_for(&self, key: &RecordKey) -> Vec<NodeId> {
-        let has_key = |(_, backlog): &(&NodeId, &HintBacklog)| backlog.keys.contains_key(key);
+        let has_key = |(_, backlog): &(&NodeId, &HintsForOwner)| backlog.keys.contains_key(key);
         let owners = self.by_owner.iter().filter(has_key);
         owners.map(|(owner, _)| *owner).collect()
     }
@@ -198,7 +200,7 @@ impl HintIndex {
     }
 
     /// Updates the index of hints after the store has completed a write at `location`.
-    pub(super) fn on_written(&mut self, location: &Location, state: &LocalRecord) {
+    pub(super) fn update_after_store_write(&mut self, location: &Location, state: &LocalRecord) {
         let Some(owner) = location.hint_for else {
             return;
         };

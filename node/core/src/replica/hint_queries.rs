@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 
 use super::{
     Replica,
-    hint_index::{HintBacklog, HintIndex},
+    hint_index::{HintIndex, HintsForOwner},
     key_job::AwaitedStoreWrite,
     record_location::Location,
 };
@@ -17,7 +17,7 @@ impl Replica {
 
     /// Adds one page of a scan of the stored hints to the in-memory index. The last page completes the
     /// index.
-    pub(crate) fn index_hints(&mut self, items: ScanResult<'_>, more: bool) {
+    pub(crate) fn index_scanned_hints(&mut self, items: ScanResult<'_>, more: bool) {
         let Ok(items) = items else {
             return;
         };
@@ -30,7 +30,7 @@ impl Replica {
                 .add_scanned_hint(owner, &key, record.len(), decoded.as_ref());
         }
         if !more || items.is_empty() {
-            self.hints.mark_complete();
+            self.hints.mark_all_hints_indexed();
         }
     }
 
@@ -39,7 +39,7 @@ impl Replica {
     pub(crate) fn has_hint_in_token_range(&self, tokens: &RangeInclusive<u64>) -> bool {
         let within = |key: &RecordKey| key.token <= *tokens.end();
         let first = RecordKey::token_lower_bound(*tokens.start());
-        let indexed = |backlog: &HintBacklog| {
+        let indexed = |backlog: &HintsForOwner| {
             let next = backlog.keys.range(&first..).next();
             next.is_some_and(|(key, _)| within(key))
         };
@@ -57,7 +57,7 @@ impl Replica {
 
     /// Makes a merge that must be durable (`Job::MergeSynced`) wait for a write with fsync. Forces a
     /// write even if the merge changed nothing, since the stored record may never have been synced.
-    pub(super) fn require_fsync(
+    pub(super) fn make_merge_await_fsync(
         &self,
         waits: AwaitedStoreWrite,
         present: bool,

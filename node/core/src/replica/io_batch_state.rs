@@ -10,7 +10,7 @@ pub(super) struct JobGroupIo {
     /// The number of open slices. Nested slices share the commands of the outermost one.
     pub(super) nesting_depth: usize,
     pub(super) read: BatchedRead,
-    pub(super) batch: Option<OpenBatch>,
+    pub(super) batch: Option<OpenWriteBatch>,
 }
 
 /// Keys that one command reads.
@@ -23,7 +23,7 @@ pub(super) struct BatchedRead {
 
 /// The latest store write command, to which more records can still be added.
 #[derive(Debug)]
-pub(super) struct OpenBatch {
+pub(super) struct OpenWriteBatch {
     pub(super) io_id: IoId,
     /// The command's index in `Replica::commands`.
     pub(super) position: usize,

@@ -8,18 +8,18 @@ use bytes::Bytes;
 
 use super::{
     Replica,
-    io_batch_state::{OpenBatch, WriteKind},
-    key_job::{ActiveKey, WritePurpose, next_io_id},
+    io_batch_state::{OpenWriteBatch, WriteKind},
+    key_job::{ActiveKey, StoreWritePurpose, next_io_id},
     record_location::Location,
 };
-use crate::storage::{Command, IoId, Unreadable, Write};
+use crate::storage::{Command, IoId, UnreadableError, Write};
 
 /// The size at which a write batch is closed, because client writes queue behind it.
 const BATCH_BYTES: usize = 2 << 20;
 
 impl Replica {
     /// Starts batching the I/O of jobs. Call `end_job_group` before the next
-    /// [`poll_command`](Self::poll_command).
+    /// [`poll_store_command`](Self::poll_store_command).
     pub(crate) const fn begin_job_group(&mut self) {
         self.slice.nesting_depth += 1;
     }
@@ -60,13 +60,13 @@ impl Replica {
         self.pending_reads.insert(io_id, read);
     }
 
-    pub(crate) fn poll_command(&mut self) -> Option<Command> {
+    pub(crate) fn poll_store_command(&mut self) -> Option<Command> {
         assert_eq!(
             self.slice.nesting_depth, 0,
             "commands are polled only outside a slice"
         );
         let command = self.commands.pop_front()?;
-        if let Some(WritePurpose::Records { records, .. }) =
+        if let Some(StoreWritePurpose::Records { records, .. }) =
             self.pending_writes.get_mut(&command.io_id())
         {
             // Sort by token, so that `store_writes_for_record` can group the records by Merkle leaf.
@@ -75,7 +75,12 @@ impl Replica {
         Some(command)
     }
 
-    pub(super) fn read_key(&mut self, io_ids: &mut u64, location: Location, background: bool) {
+    pub(super) fn queue_store_read(
+        &mut self,
+        io_ids: &mut u64,
+        location: Location,
+        background: bool,
+    ) {
         self.begin_job_group();
         self.slice.read.locations.push(location);
         self.slice.read.is_urgent |= !background;
@@ -88,7 +93,7 @@ impl Replica {
         &mut self,
         io_ids: &mut u64,
         io_id: IoId,
-        values: impl IntoIterator<Item = Result<Option<Bytes>, Unreadable>>,
+        values: impl IntoIterator<Item = Result<Option<Bytes>, UnreadableError>>,
     ) {
         let Some(read) = self.pending_reads.remove(&io_id) else {
             return;
@@ -97,8 +102,8 @@ impl Replica {
         self.begin_job_group();
         for location in read.locations {
             match values.next().filter(|_| self.last_io_before_gap < io_id) {
-                Some(value) => self.on_key_read(io_ids, location, value),
-                None => self.read_key(io_ids, location, !read.is_urgent),
+                Some(value) => self.on_key_read_from_store(io_ids, location, value),
+                None => self.queue_store_read(io_ids, location, !read.is_urgent),
             }
         }
         self.end_job_group(io_ids);
@@ -119,7 +124,7 @@ impl Replica {
             // The maintenance of derived tables expects each key at most once per batch.
             && entry.writes.last().is_none_or(|last| last.io_id != open.io_id)
             && let Some(Command::Write { writes: batch, .. }) = self.commands.get_mut(open.position)
-            && let Some(WritePurpose::Records { records, .. }) = self.pending_writes.get_mut(&open.io_id)
+            && let Some(StoreWritePurpose::Records { records, .. }) = self.pending_writes.get_mut(&open.io_id)
         {
             open.bytes += bytes;
             batch.extend(writes);
@@ -128,7 +133,7 @@ impl Replica {
         }
         let io_id = next_io_id(io_ids);
         let position = self.commands.len();
-        self.slice.batch = (self.slice.nesting_depth > 0).then_some(OpenBatch {
+        self.slice.batch = (self.slice.nesting_depth > 0).then_some(OpenWriteBatch {
             io_id,
             position,
             kind,
@@ -138,7 +143,7 @@ impl Replica {
         let records = [(location, bytes)].into();
         self.pending_writes.insert(
             io_id,
-            WritePurpose::Records {
+            StoreWritePurpose::Records {
                 records,
                 derived_bytes: 0,
             },

@@ -11,7 +11,7 @@ use quorate_wire::Limit;
 
 use super::{
     Replica,
-    key_job::{ActiveKey, Caller, Job, JobResult, OpHandle},
+    key_job::{ActiveKey, Job, JobRequester, JobResult, OpHandle},
     record_location::Location,
 };
 use crate::model::limits::Limits;
@@ -27,7 +27,7 @@ impl Replica {
         io_ids: &mut u64,
         location: Location,
         mut entry: Box<ActiveKey>,
-        caller: Caller,
+        caller: JobRequester,
         job: Job,
     ) {
         let is_hot = entry.writes.len() >= limits.key_writes_max;
@@ -36,7 +36,7 @@ impl Replica {
         match self.exceeded_queue_limit(limits, &entry, &job) {
             None if should_wait => self.enqueue(&mut entry, caller, job),
             Some(limit) if entry.is_reading => {
-                self.reject_at_limit(caller, location.clone(), limit);
+                self.reject_job_over_limit(caller, location.clone(), limit);
             }
             // The queued jobs cannot change what is durable now, so a read need not start them.
             _ if is_hot && matches!(job, Job::Read) => {
@@ -66,7 +66,7 @@ impl Replica {
         (is_full && job.peer_value_bytes() > 0).then_some(Limit::StoreQueueBytes)
     }
 
-    pub(super) fn enqueue(&mut self, entry: &mut ActiveKey, caller: Caller, job: Job) {
+    pub(super) fn enqueue(&mut self, entry: &mut ActiveKey, caller: JobRequester, job: Job) {
         let bytes = job.peer_value_bytes();
         entry.queued_bytes += bytes;
         self.queued_bytes += bytes;

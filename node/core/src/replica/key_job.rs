@@ -21,7 +21,7 @@ use crate::{
         indexed_queue::IndexedQueue,
         limits::RECORD_METADATA_BYTES,
         versions::{
-            Dot, NewActorRule, VersionSet, VersionVector, VersionWrite, WriteChecks,
+            ClientPutOrDelete, Dot, NewActorReason, VersionSet, VersionVector, WriteConstraints,
             counter::CompactedBase,
             mode::{WriteEffect, document::edit::EditKind},
             strong::Round,
@@ -48,7 +48,7 @@ impl OpHandle {
 
 /// A write of one of this node's own records, on its way to the store.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct RecordWrite<'a> {
+pub(crate) struct PendingRecordWrite<'a> {
     pub(crate) key: &'a RecordKey,
     /// The state that is written; absent if the record is deleted.
     pub(crate) new: &'a LocalRecord,
@@ -62,7 +62,7 @@ pub(crate) struct RecordWrite<'a> {
     pub(super) pending: &'a [WriteInFlight],
 }
 
-impl<'a> RecordWrite<'a> {
+impl<'a> PendingRecordWrite<'a> {
     /// Returns each state that this write may replace on disk, oldest first. There are several, because a
     /// full disk may reject any write that has not completed.
     pub(crate) fn possible_prior_states(self) -> impl Iterator<Item = &'a LocalRecord> {
@@ -72,7 +72,7 @@ impl<'a> RecordWrite<'a> {
 
 /// A completed write of a record, with the state before and after.
 #[derive(Debug)]
-pub(crate) struct RecordChange {
+pub(crate) struct CompletedRecordWrite {
     pub(crate) location: Location,
     pub(crate) old: LocalRecord,
     pub(crate) new: LocalRecord,
@@ -80,13 +80,13 @@ pub(crate) struct RecordChange {
 
 /// The recipient of a job's result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Caller {
+pub(crate) enum JobRequester {
     Op(OpHandle),
     /// One of a background operation's many jobs, with its index. Its record bypasses the cache.
     BulkItem(OpHandle, u32),
     Peer(NodeId, RpcId),
     /// A peer's read, with the conditions under which the response may omit data.
-    PeerRead(NodeId, RpcId, FetchOptions),
+    PeerRead(NodeId, RpcId, ReadReplyOptions),
     /// A peer that lacks the base of a delta, and gets the whole record instead.
     LaggingPeer(NodeId, RpcId),
     /// An anti-entropy task: a comparison of Merkle trees, started by this node or by a peer.
@@ -106,12 +106,12 @@ pub(crate) enum Caller {
 /// The conditions under which the response to a peer's read may omit data.
 /// [`Fetch`](crate::message::fetch::Fetch) describes the fields.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct FetchOptions {
+pub(crate) struct ReadReplyOptions {
     pub(crate) digest_threshold: Option<u32>,
     pub(crate) cached_hash: Option<u64>,
 }
 
-impl Caller {
+impl JobRequester {
     /// Returns the caller's handle, if it is an operation of this node.
     pub(super) const fn op_handle(self) -> Option<OpHandle> {
         if let Self::Op(handle) | Self::BulkItem(handle, _) = self {
@@ -163,20 +163,20 @@ impl Caller {
 
 /// A client's write that this node coordinates, with the limits that it must respect.
 #[derive(Debug)]
-pub(crate) struct WriteIntent {
-    pub(crate) write: VersionWrite,
+pub(crate) struct ClientWriteJob {
+    pub(crate) write: ClientPutOrDelete,
     pub(crate) effect: WriteEffect,
     /// The key's state, merged from a quorum of replicas. None if the caller has not read the key first.
     pub(crate) base: Option<VersionSet>,
     /// The GC epoch when `base` was read. Purging tombstones raises this counter, so an
     /// older value shows that `base` may hold deleted data.
     pub(crate) gc_epoch: GcEpoch,
-    pub(crate) checks: WriteChecks,
+    pub(crate) checks: WriteConstraints,
     /// True if the store is known to lack the key, so that the read is skipped.
     pub(crate) is_known_absent: bool,
 }
 
-impl WriteIntent {
+impl ClientWriteJob {
     /// Returns the limit `record_bytes` for this write. Only ordinary writes that add data have one.
     pub(super) fn record_bytes_max(&self) -> usize {
         let mut values_max = self.checks.siblings_bytes_max;
@@ -203,7 +203,7 @@ impl WriteIntent {
 
 /// A request to vote on the compaction of a counter.
 #[derive(Debug)]
-pub(crate) struct CounterCompactionVote {
+pub(crate) struct CompactionVoteRequest {
     pub(crate) base: CompactedBase,
     /// The initiator's hash of the shards and duplicate entries to compact.
     pub(crate) part_hash: u128,
@@ -220,11 +220,11 @@ pub(crate) enum Job {
     ReadDurable,
     /// Reads the latest state, including changes that are not durable yet.
     ReadLatest,
-    Merge(Merge),
+    Merge(IncomingMerge),
     /// Merges a handed-off hint, and syncs the write whatever the node's durability setting, because the
     /// sender deletes its hint afterwards.
-    MergeSynced(Merge),
-    Coordinate(Box<WriteIntent>),
+    MergeSynced(IncomingMerge),
+    Coordinate(Box<ClientWriteJob>),
     /// Replaces the values that expired at or before `before_ms` (Unix milliseconds) by tombstones.
     Expire {
         before_ms: u64,
@@ -249,7 +249,7 @@ pub(crate) enum Job {
     /// on.
     Gc(GcRequest),
     /// Votes on the compaction of a counter. [`JobResult::Stored`] means yes.
-    VoteOnCompaction(Box<CounterCompactionVote>),
+    VoteOnCompaction(Box<CompactionVoteRequest>),
     /// Applies the counter compaction that the owners have agreed on.
     CompactCounter(Box<CompactedBase>),
     /// Deletes a secondary index entry, unless the record still needs it. Produces no result.
@@ -257,7 +257,7 @@ pub(crate) enum Job {
     /// Paxos phase 1 on a strong key: promises to ignore rounds below this one.
     Promise(Round),
     /// Paxos phase 2 on a strong key: accepts a proposed state. The version vector is its base, as in
-    /// [`Merge`]. The number is the GC epoch under which the proposer made the state.
+    /// [`IncomingMerge`]. The number is the GC epoch under which the proposer made the state.
     Accept(VersionSet, VersionVector, GcEpoch),
     /// Applies operations to a strong key.
     Propose(Box<Proposal>),
@@ -268,7 +268,7 @@ pub(crate) enum Job {
 
 /// A key's state from another node, to be merged into the local record.
 #[derive(Debug)]
-pub(crate) struct Merge {
+pub(crate) struct IncomingMerge {
     pub(crate) incoming: VersionSet,
     /// If `incoming` is a delta, the version vector that the local state must include. Otherwise empty.
     pub(crate) base: VersionVector,
@@ -287,8 +287,8 @@ pub(crate) struct Merge {
     pub(crate) is_known_absent: bool,
 }
 
-impl Merge {
-    /// Makes the `Merge` for a record that another node has sent. `bytes` is the record's encoding.
+impl IncomingMerge {
+    /// Makes the `IncomingMerge` for a record that another node has sent. `bytes` is the record's encoding.
     pub(crate) fn from_peer_record(record: Record, bytes: Bytes, gc_epoch: GcEpoch) -> Self {
         Self {
             incoming: record.version_set,
@@ -321,7 +321,7 @@ pub(crate) enum JobResult {
     /// duplicate. [`JobResult::Stored`] follows once the version is durable.
     Coordinated {
         dot: Option<Dot>,
-        rule: Option<NewActorRule>,
+        rule: Option<NewActorReason>,
         stored: Arc<StoredRecord>,
         /// The encoded delta, if it is worth sending instead of the record.
         delta: Option<Bytes>,
@@ -348,7 +348,7 @@ pub(crate) struct WriteInFlight {
 
 /// The callers to notify when a write completes. A caller that is listed with a Paxos vote gets that vote;
 /// the others get [`JobResult::Stored`].
-pub(crate) type WaitingCallers = SmallVec<[(Caller, Option<AcceptorVote>); 1]>;
+pub(crate) type WaitingCallers = SmallVec<[(JobRequester, Option<AcceptorVote>); 1]>;
 
 /// A key that has jobs or writes in progress.
 #[derive(Debug)]
@@ -362,7 +362,7 @@ pub(crate) struct ActiveKey {
     /// True if a bulk job has touched the key. Caching such records would evict those that clients use.
     pub(crate) skips_cache: bool,
     /// The jobs that have not started, indexed by operation for cancellation.
-    pub(crate) queue: IndexedQueue<Option<OpHandle>, (Caller, Job)>,
+    pub(crate) queue: IndexedQueue<Option<OpHandle>, (JobRequester, Job)>,
     /// Total bytes of the values from other nodes in the queue.
     pub(crate) queued_bytes: usize,
     pub(crate) latest: LocalRecord,
@@ -436,7 +436,7 @@ impl ActiveKey {
     /// True if the record must be read from disk before this job, although it is cached. A peer may resend a
     /// cached state because this node's disk has lost it, so a merge that changes nothing is acknowledged
     /// only if the record is still on disk. Jobs that act on a scan's result also check the disk.
-    pub(crate) fn must_reread(&self, job: &Job) -> bool {
+    pub(crate) fn must_reread_from_disk(&self, job: &Job) -> bool {
         if !self.from_cache || !self.writes.is_empty() {
             return false;
         }
@@ -444,7 +444,7 @@ impl ActiveKey {
             (Job::ReadDurable | Job::DeleteIndexEntry(..), _) => true,
             (Job::DeleteIfUnchanged(record, _), _) => self.latest.encoded_bytes() != Some(record),
             (Job::Merge(merge) | Job::MergeSynced(merge), Some(local)) => {
-                local.includes(&merge.incoming)
+                local.subsumes_state(&merge.incoming)
             }
             _ => false,
         }
@@ -453,7 +453,7 @@ impl ActiveKey {
 
 /// What a write of the store is for: records, or reserving more actor epochs on disk.
 #[derive(Debug)]
-pub(crate) enum WritePurpose {
+pub(crate) enum StoreWritePurpose {
     Records {
         /// Each record with the bytes charged to the store queue. Sorted when the command is issued.
         records: SmallVec<[(Location, usize); 1]>,
@@ -467,7 +467,7 @@ pub(crate) enum WritePurpose {
 
 /// What consecutive jobs on one key need from the single store write that saves their changes.
 #[derive(Debug, Default)]
-pub(crate) struct CoalescedWrite {
+pub(crate) struct CoalescedWriteNeeds {
     /// True if the jobs have changed the key's state in memory since its last store write.
     pub(crate) changed: bool,
     /// True if the write must be fsynced, whatever the node's durability setting.
@@ -504,8 +504,8 @@ pub(crate) struct GcRequest {
 impl Job {
     /// Returns the size of the values that another node has sent with this job.
     pub(super) fn peer_value_bytes(&self) -> usize {
-        let (Self::Merge(Merge { incoming, .. })
-        | Self::MergeSynced(Merge { incoming, .. })
+        let (Self::Merge(IncomingMerge { incoming, .. })
+        | Self::MergeSynced(IncomingMerge { incoming, .. })
         | Self::Accept(incoming, ..)) = self
         else {
             return 0;
@@ -546,7 +546,7 @@ impl Job {
     }
 }
 
-impl RecordChange {
+impl CompletedRecordWrite {
     /// True if an unreadable record became readable.
     pub(crate) fn repairs_corruption(&self) -> bool {
         matches!(self.old, LocalRecord::Unreadable) && !matches!(self.new, LocalRecord::Unreadable)

@@ -25,12 +25,12 @@ pub(crate) struct StoredRecord {
     /// needed when the record is written, and again when it is replaced.
     pub(crate) merkle_hash: OnceLock<u64>,
     /// Cached like `merkle_hash`, in buckets with indexes.
-    pub(super) index_entries: OnceLock<IndexEntries>,
+    pub(super) index_entries: OnceLock<CachedIndexEntries>,
 }
 
 /// A record's cached secondary index entries, with the index definitions that they were computed for.
 #[derive(Clone, Debug)]
-pub(super) struct IndexEntries {
+pub(super) struct CachedIndexEntries {
     pub(super) indexes: Arc<[IndexInfo]>,
     /// The entries of each value, in the order of the siblings.
     pub(super) by_value: Vec<Vec<Bytes>>,
@@ -65,7 +65,7 @@ impl StoredRecord {
     }
 
     /// Hashes the encoded record. A read sends this hash so that replicas can omit an identical record.
-    pub(crate) fn fingerprint(&self) -> u64 {
+    pub(crate) fn encoded_bytes_hash(&self) -> u64 {
         xxh3_64(&self.bytes)
     }
 

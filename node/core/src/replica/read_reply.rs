@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::{
     Replica,
-    key_job::FetchOptions,
+    key_job::ReadReplyOptions,
     local_record::{LocalRecord, StoredRecord},
 };
 use crate::{
@@ -39,10 +39,10 @@ impl Replica {
         id: RpcId,
         key: &RecordKey,
         local: &LocalRecord,
-        FetchOptions {
+        ReadReplyOptions {
             digest_threshold,
             cached_hash,
-        }: FetchOptions,
+        }: ReadReplyOptions,
         accepted: bool,
     ) -> Message {
         let is_incomplete = !self.counts_for_reads;
@@ -51,7 +51,8 @@ impl Replica {
             LocalRecord::Absent => (ReplicaKeyState::Absent, is_incomplete),
             LocalRecord::Unreadable => (ReplicaKeyState::Unreadable, true),
             LocalRecord::Present(stored)
-                if cached_hash.is_some_and(|cached_hash| cached_hash == stored.fingerprint()) =>
+                if cached_hash
+                    .is_some_and(|cached_hash| cached_hash == stored.encoded_bytes_hash()) =>
             {
                 (
                     ReplicaKeyState::NotModified,

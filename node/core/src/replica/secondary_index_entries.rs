@@ -12,7 +12,7 @@ use quorate_wire::IndexInfo;
 use super::{
     Replica,
     key_job::ActiveKey,
-    local_record::{IndexEntries, LocalRecord, StoredRecord},
+    local_record::{CachedIndexEntries, LocalRecord, StoredRecord},
     record_location::Location,
 };
 use crate::storage::{RecordKey, secondary_index};
@@ -35,7 +35,7 @@ impl LocalRecord {
                     previous.and_then(|previous| previous.cached_index_entries(indexes, value));
                 cached.unwrap_or_else(|| secondary_index::entries_of_value(indexes, key, value))
             };
-            IndexEntries {
+            CachedIndexEntries {
                 indexes: Arc::clone(indexes),
                 by_value: sibling_values(stored).map(entries_of).collect(),
             }

@@ -13,8 +13,8 @@ use super::{
     Replica,
     io_batch_state::WriteKind,
     key_job::{
-        ActiveKey, JobResult, RecordChange, RecordWrite, WaitingCallers, WriteInFlight,
-        WritePurpose,
+        ActiveKey, CompletedRecordWrite, JobResult, PendingRecordWrite, StoreWritePurpose,
+        WaitingCallers, WriteInFlight,
     },
     local_record::LocalRecord,
     record_location::Location,
@@ -54,12 +54,12 @@ impl Replica {
         };
         entry.corrupt_bytes = None;
         if matches!(entry.latest, LocalRecord::Absent) {
-            self.corruptions.on_recovered(location);
+            self.corruptions.on_record_repaired(location);
         }
         if !location.is_hint() {
             *self
                 .writes_per_leaf
-                .entry(self.depth.leaf_of(location.key.token))
+                .entry(self.depth.leaf_of_token(location.key.token))
                 .or_default() += 1;
         }
         let kind = match (new, &extra) {
@@ -89,14 +89,15 @@ impl Replica {
     pub(crate) fn records_in_store_command(
         &self,
         io_id: IoId,
-    ) -> impl Iterator<Item = RecordWrite<'_>> {
+    ) -> impl Iterator<Item = PendingRecordWrite<'_>> {
         let records = match self.pending_writes.get(&io_id) {
-            Some(WritePurpose::Records { records, .. }) => &records[..],
-            Some(WritePurpose::EpochLease { .. }) | None => &[],
+            Some(StoreWritePurpose::Records { records, .. }) => &records[..],
+            Some(StoreWritePurpose::EpochLease { .. }) | None => &[],
         };
         records
             .chunk_by(|(left, _), (right, _)| {
-                self.depth.leaf_of(left.key.token) == self.depth.leaf_of(right.key.token)
+                self.depth.leaf_of_token(left.key.token)
+                    == self.depth.leaf_of_token(right.key.token)
             })
             .flat_map(move |of_leaf| self.writes_in_merkle_leaf(io_id, of_leaf))
     }
@@ -106,21 +107,21 @@ impl Replica {
         &'a self,
         io_id: IoId,
         records: &'a [(Location, usize)],
-    ) -> impl Iterator<Item = RecordWrite<'a>> {
+    ) -> impl Iterator<Item = PendingRecordWrite<'a>> {
         let own: SmallVec<[(&RecordKey, &ActiveKey); 4]> = records
             .iter()
             .filter(|(location, _)| !location.is_hint())
             .map(|(location, _)| (&location.key, &*self.active_keys[location]))
             .collect();
         let in_flight: usize = own.iter().map(|(_, entry)| entry.writes.len()).sum();
-        let leaf = self.depth.leaf_of(records[0].0.key.token);
+        let leaf = self.depth.leaf_of_token(records[0].0.key.token);
         let is_alone_in_leaf = self.writes_per_leaf.get(&leaf) == Some(&in_flight);
         let count = own.len();
         own.into_iter()
             .enumerate()
             .map(move |(number, (key, entry))| {
                 let at = entry.writes.partition_point(|write| write.io_id < io_id);
-                RecordWrite {
+                PendingRecordWrite {
                     key,
                     new: &entry.writes[at].state,
                     durable: &entry.durable,
@@ -140,7 +141,7 @@ impl Replica {
 
     /// Counts the derived rows in the store command `io_id` towards the limit of the store's queue.
     pub(crate) fn charge_derived_row_bytes(&mut self, io_id: IoId, bytes: usize) {
-        if let Some(WritePurpose::Records { derived_bytes, .. }) =
+        if let Some(StoreWritePurpose::Records { derived_bytes, .. }) =
             self.pending_writes.get_mut(&io_id)
         {
             *derived_bytes += bytes;
@@ -149,20 +150,25 @@ impl Replica {
     }
 
     /// Handles a write of the replica that the store has completed.
-    pub(crate) fn handle_written(&mut self, io_ids: &mut u64, io_id: IoId, durable: bool) {
+    pub(crate) fn on_store_write_completed(
+        &mut self,
+        io_ids: &mut u64,
+        io_id: IoId,
+        durable: bool,
+    ) {
         let records = match self.release_write_accounting(io_id) {
-            WritePurpose::EpochLease { uuid, end } => {
+            StoreWritePurpose::EpochLease { uuid, end } => {
                 return self.on_actor_epochs_reserved(uuid, end);
             }
-            WritePurpose::Records { records, .. } => records,
+            StoreWritePurpose::Records { records, .. } => records,
         };
         self.begin_job_group();
         for (location, _) in records {
             let (mut entry, write) = self.take_oldest_write(&location, io_id);
             let new = write.state;
-            self.hints.on_written(&location, &new);
+            self.hints.update_after_store_write(&location, &new);
             let old = std::mem::replace(&mut entry.durable, new.clone());
-            self.changes.push_back(RecordChange {
+            self.changes.push_back(CompletedRecordWrite {
                 location: location.clone(),
                 old,
                 new,
@@ -184,7 +190,8 @@ impl Replica {
     /// replicas. So every key must continue under a new actor id, or that dot could be allocated twice.
     pub(crate) fn on_disk_full(&mut self, io_ids: &mut u64, io_id: IoId) {
         self.dot_allocator.retire_actors();
-        let WritePurpose::Records { records, .. } = self.release_write_accounting(io_id) else {
+        let StoreWritePurpose::Records { records, .. } = self.release_write_accounting(io_id)
+        else {
             self.is_extending_lease = false;
             return;
         };
@@ -194,14 +201,14 @@ impl Replica {
                 entry.latest = entry.durable.clone();
             }
             for (caller, _) in rejected.callers {
-                self.reject_at_limit(caller, location.clone(), Limit::DiskFull);
+                self.reject_job_over_limit(caller, location.clone(), Limit::DiskFull);
             }
             self.resume_queued_jobs(io_ids, location, entry);
         }
     }
 
     /// Releases the accounting of a write that the store has completed or rejected, and returns its purpose.
-    fn release_write_accounting(&mut self, io_id: IoId) -> WritePurpose {
+    fn release_write_accounting(&mut self, io_id: IoId) -> StoreWritePurpose {
         // Change feeds and index builds rely on writes completing in order, even across keys.
         assert!(
             self.last_completed_write < io_id,
@@ -212,7 +219,7 @@ impl Replica {
             .pending_writes
             .remove(&io_id)
             .expect("only issued writes complete");
-        let WritePurpose::Records {
+        let StoreWritePurpose::Records {
             records,
             derived_bytes,
         } = &work
@@ -226,7 +233,7 @@ impl Replica {
             if !location.is_hint()
                 && let Entry::Occupied(mut count) = self
                     .writes_per_leaf
-                    .entry(self.depth.leaf_of(location.key.token))
+                    .entry(self.depth.leaf_of_token(location.key.token))
             {
                 *count.get_mut() -= 1;
                 if *count.get() == 0 {

@@ -17,7 +17,7 @@ use quorate_wire::Limit;
 use super::{
     Replica,
     corruption::CorruptionId,
-    key_job::{ActiveKey, AwaitedStoreWrite, Caller, JobResult, Merge, Rejection},
+    key_job::{ActiveKey, AwaitedStoreWrite, IncomingMerge, JobRequester, JobResult, Rejection},
     local_record::{LocalRecord, encode_with_paxos_vote},
     paxos_jobs::{AcceptorVote, PaxosResult, Proposal},
     record_location::Location,
@@ -61,7 +61,7 @@ impl Replica {
             sequence: HlcTimestamp::new(sequence),
             actor: Actor {
                 uuid: self.dot_allocator.uuid(),
-                epoch: self.dot_allocator.allocate_epoch()?,
+                epoch: self.dot_allocator.allocate_actor_epoch()?,
             },
         })
     }
@@ -103,7 +103,7 @@ impl Replica {
     pub(super) fn reply_when_vote_durable(
         &mut self,
         location: &Location,
-        caller: Caller,
+        caller: JobRequester,
         voted: Result<(AcceptorVote, bool), Rejection>,
     ) -> AwaitedStoreWrite {
         match voted {
@@ -135,7 +135,7 @@ impl Replica {
         });
         let changed = vote != local.vote;
         if changed {
-            set_vote(entry, location, local.version_set, vote);
+            set_state_and_vote(entry, location, local.version_set, vote);
         }
         let LocalRecord::Present(stored) = &entry.latest else {
             unreachable!("a promise makes a record")
@@ -176,9 +176,9 @@ impl Replica {
             promised: proposed.round,
             accepted: true,
         });
-        let changed = vote != local.vote || state.ballot() != ballot_of(entry);
+        let changed = vote != local.vote || state.ballot() != latest_ballot_of_key(entry);
         if changed {
-            set_vote(entry, location, state, vote);
+            set_state_and_vote(entry, location, state, vote);
         }
         Ok((AcceptorVote::Accepted(later.unwrap_or(proposed)), changed))
     }
@@ -196,7 +196,7 @@ impl Replica {
             .ok_or(Rejection::Unreadable)?;
         let promised = local.vote.map(|vote| vote.promised);
         let is_prepared = proposal.prepared.is_some();
-        let ballot_hashes = apply::ballot_hashes(&local.version_set);
+        let ballot_hashes = apply::recent_op_ballot_hashes(&local.version_set);
         let (round, base, n) = match proposal.prepared {
             // Phase 1 has succeeded. Its round is usable only if this replica has promised no other since.
             Some((round, base, _)) if promised == Some(round) => (round, base, 0),
@@ -260,7 +260,7 @@ impl Replica {
                 promised: round,
                 accepted: true,
             };
-            set_vote(entry, location, next, Some(vote));
+            set_state_and_vote(entry, location, next, Some(vote));
         }
         let LocalRecord::Present(stored) = &entry.latest else {
             unreachable!("a proposal makes a record")
@@ -294,7 +294,7 @@ impl Replica {
         };
         let round = ballot.round;
         let own = round.actor.uuid == self.dot_allocator.uuid()
-            && self.dot_allocator.boot_epoch() <= round.actor.epoch;
+            && self.dot_allocator.first_epoch_of_process() <= round.actor.epoch;
         let accepted = AcceptorState {
             promised: round,
             accepted: true,
@@ -310,7 +310,7 @@ impl Replica {
         &self,
         entry: &mut ActiveKey,
         location: &Location,
-        merge: Merge,
+        merge: IncomingMerge,
     ) -> AwaitedStoreWrite {
         let Some(local) = self.acceptor_state(entry, location) else {
             return overwrite_corrupt_record(entry, location, merge.incoming);
@@ -337,7 +337,7 @@ impl Replica {
             })
         };
         assert!(ours <= theirs, "a repair never lowers the ballot");
-        set_vote(entry, location, merge.incoming, vote);
+        set_state_and_vote(entry, location, merge.incoming, vote);
         AwaitedStoreWrite::ForNextWrite
     }
 
@@ -365,13 +365,13 @@ impl Replica {
             promised: round,
             accepted: false,
         };
-        set_vote(entry, location, newest, Some(vote));
+        set_state_and_vote(entry, location, newest, Some(vote));
         AwaitedStoreWrite::ForNextWrite
     }
 }
 
 /// Makes this state and this vote the key's latest record.
-fn set_vote(
+fn set_state_and_vote(
     entry: &mut ActiveKey,
     location: &Location,
     state: VersionSet,
@@ -389,7 +389,7 @@ fn set_vote(
     entry.latest = encode_with_paxos_vote(&location.key, state, false, vote);
 }
 
-fn ballot_of(entry: &ActiveKey) -> Option<Ballot> {
+fn latest_ballot_of_key(entry: &ActiveKey) -> Option<Ballot> {
     entry.latest.version_set().and_then(VersionSet::ballot)
 }
 
@@ -400,7 +400,9 @@ fn overwrite_corrupt_record(
     location: &Location,
     incoming: VersionSet,
 ) -> AwaitedStoreWrite {
-    if matches!(entry.latest, LocalRecord::Present(_)) && incoming.ballot() <= ballot_of(entry) {
+    if matches!(entry.latest, LocalRecord::Present(_))
+        && incoming.ballot() <= latest_ballot_of_key(entry)
+    {
         return AwaitedStoreWrite::ForPendingWrites;
     }
     entry.latest = encode_with_paxos_vote(&location.key, incoming, true, None);

@@ -2,7 +2,7 @@
 
 use quorate_wire::{BucketChange, BucketOptions, GetRequest, Mode, Request, UpdateKind};
 
-use super::{Caller, Job, Merge};
+use super::{IncomingMerge, Job, JobRequester};
 use crate::{
     model::versions::VersionSet,
     node::fixture::{self, Fixture},
@@ -18,10 +18,10 @@ const MODES: [Mode; 4] = [Mode::Siblings, Mode::Lww, Mode::Counter, Mode::Strong
 fn merge(shared: &mut SharedState, key: &RecordKey, state: VersionSet) {
     let record = Record::from_version_set(state);
     let bytes = format::encode(key, &record);
-    let merge = Merge::from_peer_record(record, bytes, shared.replica.gc_epoch(key.token));
+    let merge = IncomingMerge::from_peer_record(record, bytes, shared.replica.gc_epoch(key.token));
     shared
         .cx()
-        .submit_job_for(Caller::Nobody, key, Job::Merge(merge));
+        .submit_replica_job_for(JobRequester::Nobody, key, Job::Merge(merge));
 }
 
 /// Returns the name of the test bucket that has this mode.
@@ -80,7 +80,7 @@ fn out_of_order_write_completion_panics() {
         merge(&mut shared, &key, states[0].clone());
     }
     let mut writes = Vec::new();
-    while let Some(command) = shared.replica.poll_command() {
+    while let Some(command) = shared.replica.poll_store_command() {
         if let Command::Read { io_id, .. } = command {
             shared
                 .replica
@@ -92,7 +92,7 @@ fn out_of_order_write_completion_panics() {
     for io_id in writes.into_iter().rev() {
         shared
             .replica
-            .handle_written(shared.out.io_id_counter(), io_id, true);
+            .on_store_write_completed(shared.out.io_id_counter(), io_id, true);
     }
 }
 

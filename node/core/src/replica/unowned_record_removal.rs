@@ -13,7 +13,7 @@ use quorate_wire::QuarantineReason;
 use super::{
     Replica,
     hint_index::write_forcing_fsync,
-    key_job::{ActiveKey, Caller, Job, Rejection},
+    key_job::{ActiveKey, Job, JobRequester, Rejection},
     local_record::LocalRecord,
     record_location::Location,
 };
@@ -78,18 +78,18 @@ impl Replica {
     }
 
     /// Deletes the record if its durable state is still `record`.
-    pub(super) fn drop_record(
+    pub(super) fn drop_record_if_unchanged(
         &mut self,
         io_ids: &mut u64,
         entry: &mut ActiveKey,
         location: &Location,
-        caller: Caller,
+        caller: JobRequester,
         record: &Bytes,
     ) {
         if let Some(hint) = entry.durable.version_set().filter(|_| location.is_hint()) {
             self.counters
                 .fallback_shards
-                .keep_delivered_hint(&location.key, hint, record.len());
+                .cache_delivered_hint(&location.key, hint, record.len());
         }
         self.delete_if_unchanged(io_ids, entry, location, caller, record, None);
     }
@@ -100,7 +100,7 @@ impl Replica {
         io_ids: &mut u64,
         entry: &mut ActiveKey,
         location: &Location,
-        caller: Caller,
+        caller: JobRequester,
         record: &Bytes,
         since_ms: u64,
     ) {
@@ -112,13 +112,21 @@ impl Replica {
         let put = Write::Put {
             table: Table::Meta,
             key: quarantined.store_key(),
-            value: stale_record_quarantine::encode_value(QuarantineReason::OutOfRing, record),
+            value: stale_record_quarantine::encode_reason_and_record(
+                QuarantineReason::OutOfRing,
+                record,
+            ),
         };
         self.delete_if_unchanged(io_ids, entry, location, caller, record, Some(put));
     }
 
     /// Deletes the record, whatever its state.
-    pub(super) fn remove(&mut self, io_ids: &mut u64, entry: &mut ActiveKey, location: &Location) {
+    pub(super) fn delete_unconditionally(
+        &mut self,
+        io_ids: &mut u64,
+        entry: &mut ActiveKey,
+        location: &Location,
+    ) {
         if matches!(entry.latest, LocalRecord::Absent) {
             return;
         }
@@ -133,7 +141,7 @@ impl Replica {
         io_ids: &mut u64,
         entry: &mut ActiveKey,
         location: &Location,
-        caller: Caller,
+        caller: JobRequester,
         record: &Bytes,
         extra: Option<Write>,
     ) {

@@ -27,7 +27,7 @@ use std::time::Duration;
 use quorate_gossip::Instant;
 use quorate_wire::Response;
 
-use self::latency_baseline::RequestLatency;
+use self::latency_baseline::RequestLatencyTracker;
 use crate::model::transfer_time_share::TransferShare;
 
 /// A time share of 100 %. Shares are given in thousandths.
@@ -117,7 +117,7 @@ pub(crate) const JOB_NAMES: [&str; 5] = ["compare", "scrub", "expiry", "transfer
 
 /// Measures the latency of client requests, and limits background work accordingly.
 #[derive(Debug)]
-pub(crate) struct Governor {
+pub(crate) struct BackgroundThrottle {
     share: u32,
     /// The minimum time share for rebuilds, ring changes and hinted handoff.
     pub(crate) transfer_share: TransferShare,
@@ -125,7 +125,7 @@ pub(crate) struct Governor {
     next_transfer_at: Instant,
     /// The round trip to the farthest member.
     round_trip_max: Duration,
-    latencies: [RequestLatency; 4],
+    latencies: [RequestLatencyTracker; 4],
     window_end: Option<Instant>,
     /// Number of measurement windows so far; decides in which windows all background jobs pause.
     windows: u32,
@@ -139,14 +139,14 @@ pub(crate) struct Governor {
     spent_us: [u64; JOB_NAMES.len()],
 }
 
-impl Default for Governor {
+impl Default for BackgroundThrottle {
     fn default() -> Self {
         Self {
             share: TIME_SHARE_FULL,
             transfer_share: TransferShare::default(),
             next_transfer_at: Instant::START,
             round_trip_max: Duration::ZERO,
-            latencies: std::array::from_fn(|_| RequestLatency::new()),
+            latencies: std::array::from_fn(|_| RequestLatencyTracker::new()),
             window_end: None,
             windows: 0,
             job_ran_in_window: false,
@@ -157,7 +157,7 @@ impl Default for Governor {
     }
 }
 
-impl Governor {
+impl BackgroundThrottle {
     pub(crate) fn new(transfer_share: TransferShare) -> Self {
         Self {
             transfer_share,
@@ -166,7 +166,7 @@ impl Governor {
     }
 
     /// Records the latency of a client's request.
-    pub(crate) fn record_latency(&mut self, kind: RequestKind, took: Duration) {
+    pub(crate) fn record_client_latency(&mut self, kind: RequestKind, took: Duration) {
         self.latencies[kind as usize].observe(took);
     }
 
@@ -177,7 +177,12 @@ impl Governor {
 
     /// Ends the latency measurement window if it is over, and adjusts the share of time for background work.
     /// `in_flight` is the number of requests in progress, and `max` the limit on that number.
-    pub(crate) fn tick(&mut self, now: Instant, in_flight: usize, max: usize) {
+    pub(crate) fn adjust_share_if_window_ended(
+        &mut self,
+        now: Instant,
+        in_flight: usize,
+        max: usize,
+    ) {
         let ends = *self.window_end.get_or_insert(now + MEASUREMENT_WINDOW);
         if now < ends {
             return;
@@ -190,7 +195,7 @@ impl Governor {
         };
         let mut any = false;
         for latency in &mut self.latencies {
-            any |= latency.close_window(
+            any |= latency.end_measurement_window(
                 self.windows_since_job > COOLDOWN_WINDOWS,
                 self.round_trip_max * REQUEST_ROUND_TRIPS,
             );
@@ -203,12 +208,17 @@ impl Governor {
         let is_busy = max < 4 * in_flight;
         if !is_busy && self.idle_windows >= IDLE_AFTER_WINDOWS {
             self.share = TIME_SHARE_FULL;
-        } else if is_busy || self.latencies.iter().any(RequestLatency::is_still_slow) {
+        } else if is_busy
+            || self
+                .latencies
+                .iter()
+                .any(RequestLatencyTracker::is_still_slow)
+        {
             self.share = (self.share / 2).max(TIME_SHARE_MIN);
         } else if !self
             .latencies
             .iter()
-            .any(RequestLatency::has_too_many_slow_requests)
+            .any(RequestLatencyTracker::has_too_many_slow_requests)
         {
             self.share = (self.share + TIME_SHARE_INCREMENT).min(TIME_SHARE_FULL / 2);
         }
@@ -299,11 +309,11 @@ impl Governor {
     /// job's total.
     pub(crate) fn pause_without_accounting(&mut self, step: Duration) -> Duration {
         self.job_ran_in_window = true;
-        pause_at_share(self.share, step).max(self.baseline_measurement_pause())
+        pause_for_time_share(self.share, step).max(self.baseline_measurement_pause())
     }
 }
 
-fn pause_at_share(share: u32, step: Duration) -> Duration {
+fn pause_for_time_share(share: u32, step: Duration) -> Duration {
     let pause = step * (TIME_SHARE_FULL - share) / share;
     pause.min(PAUSE_MAX)
 }
@@ -321,9 +331,9 @@ mod tests {
 
     /// Returns the percentage of time that transfers get on an overloaded node, if each step takes `step_ms`.
     fn transfer_time_percent(percent: u8, step_ms: u64) -> u128 {
-        let mut governor = Governor {
+        let mut governor = BackgroundThrottle {
             share: TIME_SHARE_MIN,
-            ..Governor::default()
+            ..BackgroundThrottle::default()
         };
         governor.transfer_share = TransferShare {
             timestamp: 1,
@@ -331,7 +341,7 @@ mod tests {
         };
         let mut started_at = after(0);
         for now in (0..60_000).map(after) {
-            governor.tick(now, 100, 100);
+            governor.adjust_share_if_window_ended(now, 100, 100);
             if started_at + Duration::from_millis(step_ms) <= now {
                 let step = TransferBatchStats {
                     records: 1_000,
@@ -366,31 +376,31 @@ mod tests {
             peer_share: TIME_SHARE_FULL,
         };
         assert_eq!(
-            Governor::default().pause_after_transfer(after(0), step),
+            BackgroundThrottle::default().pause_after_transfer(after(0), step),
             Duration::ZERO
         );
     }
 
     #[test]
     fn background_share_shrinks_on_slow_requests_and_recovers_when_idle() {
-        let mut governor = Governor::default();
-        governor.tick(after(0), 0, 100);
+        let mut governor = BackgroundThrottle::default();
+        governor.adjust_share_if_window_ended(after(0), 0, 100);
         assert_eq!(
             governor.pause_without_accounting(Duration::from_millis(10)),
             Duration::ZERO
         );
         for window in 1..=10 {
             for _ in 0..100 {
-                governor.record_latency(RequestKind::Put, Duration::from_millis(2));
+                governor.record_client_latency(RequestKind::Put, Duration::from_millis(2));
             }
-            governor.tick(after(window * 200), 1, 100);
+            governor.adjust_share_if_window_ended(after(window * 200), 1, 100);
         }
         assert_eq!(governor.background_share(), TIME_SHARE_FULL / 2);
         for window in 11..=13 {
             for _ in 0..100 {
-                governor.record_latency(RequestKind::Put, Duration::from_millis(300));
+                governor.record_client_latency(RequestKind::Put, Duration::from_millis(300));
             }
-            governor.tick(after(window * 200), 1, 100);
+            governor.adjust_share_if_window_ended(after(window * 200), 1, 100);
         }
         let busy = governor.background_share();
         assert!(busy < TIME_SHARE_FULL / 4, "{busy}");
@@ -400,14 +410,14 @@ mod tests {
         );
         for window in 14..14 + u64::from(IDLE_AFTER_WINDOWS) {
             assert!(governor.background_share() < TIME_SHARE_FULL);
-            governor.tick(after(window * 200), 0, 100);
+            governor.adjust_share_if_window_ended(after(window * 200), 0, 100);
         }
         assert_eq!(governor.background_share(), TIME_SHARE_FULL);
     }
 
     #[test]
     fn governor_reports_time_spent_per_job() {
-        let mut governor = Governor::default();
+        let mut governor = BackgroundThrottle::default();
         governor.pause_after_step(BackgroundJob::Scrub, Duration::from_millis(3));
         governor.pause_after_step(BackgroundJob::Scrub, Duration::from_millis(4));
         let spent = governor.time_spent_by_job();
@@ -417,9 +427,9 @@ mod tests {
 
     #[test]
     fn background_share_shrinks_to_minimum_under_high_concurrency() {
-        let mut governor = Governor::default();
+        let mut governor = BackgroundThrottle::default();
         for window in 0..50 {
-            governor.tick(after(window * 200), 90, 100);
+            governor.adjust_share_if_window_ended(after(window * 200), 90, 100);
         }
         assert_eq!(governor.background_share(), TIME_SHARE_MIN);
         assert!(governor.pause_without_accounting(Duration::from_mins(1)) <= PAUSE_MAX);
@@ -429,7 +439,7 @@ mod tests {
     /// it works, they take longer by `slowdown` times `base`. Returns the mean latency of the last 200
     /// windows in multiples of `base`, and the part of the time in which the job worked.
     fn simulate_background_job(base: u64, slowdown: f64, seed: u64) -> (f64, f64) {
-        let mut governor = Governor::default();
+        let mut governor = BackgroundThrottle::default();
         let mut rng = Pcg64Mcg::seed_from_u64(seed);
         let mut begins = 0;
         let mut ends = 0;
@@ -446,7 +456,7 @@ mod tests {
                 let noise = 0.7 + 0.6 * rng.random::<f64>();
                 let slowdown = if works { 1.0 + slowdown } else { 1.0 };
                 let took = Duration::from_micros(base).mul_f64(noise * slowdown);
-                governor.record_latency(RequestKind::Get, took);
+                governor.record_client_latency(RequestKind::Get, took);
                 if checked {
                     sum += took.as_secs_f64() * 1e6;
                     requests += 1.0;
@@ -459,7 +469,7 @@ mod tests {
                 begins =
                     ends + millis(governor.pause_without_accounting(Duration::from_millis(20)));
             }
-            governor.tick(after(ms), 1, 100);
+            governor.adjust_share_if_window_ended(after(ms), 1, 100);
         }
         #[expect(clippy::cast_precision_loss, reason = "a small number")]
         let base = base as f64;
@@ -484,19 +494,19 @@ mod tests {
 
     #[test]
     fn background_share_recovers_when_requests_are_inherently_slow() {
-        let mut governor = Governor::default();
+        let mut governor = BackgroundThrottle::default();
         let mut at = 0;
-        let mut windows = |governor: &mut Governor, count: u32, ms: u64| {
+        let mut windows = |governor: &mut BackgroundThrottle, count: u32, ms: u64| {
             for window in 0..count {
                 at += 200;
                 for _ in 0..50 {
-                    governor.record_latency(RequestKind::Put, Duration::from_millis(ms));
+                    governor.record_client_latency(RequestKind::Put, Duration::from_millis(ms));
                 }
                 // At the minimum share of time, the job pauses for longer than a measurement window.
                 if window % 10 == 0 || governor.background_share() > TIME_SHARE_MIN {
                     governor.pause_without_accounting(Duration::from_millis(30));
                 }
-                governor.tick(after(at), 1, 100);
+                governor.adjust_share_if_window_ended(after(at), 1, 100);
             }
             governor.background_share()
         };
@@ -507,18 +517,18 @@ mod tests {
 
     #[test]
     fn governor_does_not_count_network_round_trips_as_load() {
-        let mut governor = Governor::default();
+        let mut governor = BackgroundThrottle::default();
         governor.set_max_round_trip(Duration::from_millis(40));
         let mut share_after = |windows: std::ops::Range<u64>, ms: u64| {
             for window in windows {
                 for round_trips in 0..=3 {
-                    governor.record_latency(
+                    governor.record_client_latency(
                         RequestKind::Put,
                         Duration::from_millis(40 * round_trips + ms),
                     );
                 }
                 governor.pause_without_accounting(Duration::from_millis(1));
-                governor.tick(after(window * 200), 1, 100);
+                governor.adjust_share_if_window_ended(after(window * 200), 1, 100);
             }
             governor.background_share()
         };
@@ -528,8 +538,8 @@ mod tests {
 
     #[test]
     fn transfer_pause_uses_peer_share_if_lower() {
-        let mut governor = Governor::default();
-        governor.tick(after(0), 0, 100);
+        let mut governor = BackgroundThrottle::default();
+        governor.adjust_share_if_window_ended(after(0), 0, 100);
         let mut pause = |ms, peer_share| {
             let step = TransferBatchStats {
                 records: 1_000,

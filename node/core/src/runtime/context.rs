@@ -13,7 +13,7 @@ use quorate_wire::{ErrorBody, Limit, Response, compat};
 use rand::{RngExt as _, SeedableRng as _};
 use rand_pcg::Pcg64Mcg;
 
-pub(crate) use super::request_origin::{OpenRequests, Origin, RequestUrgency};
+pub(crate) use super::request_origin::{OpenRequestCounts, Origin, RequestUrgency};
 use crate::{
     cluster::{
         Cluster, buckets::CatalogueDecodeError, hybrid_clock::HybridClock,
@@ -21,8 +21,8 @@ use crate::{
         peer_latency::PeerLatencies,
     },
     effect::{
-        internal_message::OperationNotice,
-        node_io::{ClockReading, Output},
+        internal_message::LocalResultNotice,
+        node_io::{ClockReading, NodeOutput},
         observability_event::Event,
         outbox::Outbox,
         request_tracking::timeline::CallKind,
@@ -35,10 +35,12 @@ use crate::{
         quorum::Nodes,
         versions::{HlcTimestamp, VersionSet, strong::Round},
     },
-    replica::{Caller, Job, LocalRecord, Location, OpHandle, Rejection, Replica, StoredRecord},
+    replica::{
+        Job, JobRequester, LocalRecord, Location, OpHandle, Rejection, Replica, StoredRecord,
+    },
     runtime::{
-        background_throttle::{Governor, RequestKind},
-        long_poll_permits::WakePermits,
+        background_throttle::{BackgroundThrottle, RequestKind},
+        long_poll_permits::LongPollReadPermits,
         operation_inputs::{Flow, Input, OperationFlags},
         read_repair::ReadRepairs,
     },
@@ -70,7 +72,7 @@ pub(crate) struct Cx<'a> {
     pub(crate) now: ClockReading,
     pub(crate) limits: &'a Limits,
     pub(crate) cluster: &'a Cluster,
-    /// This node's stored records. Submit jobs with [`Cx::submit_job`], which checks each job first.
+    /// This node's stored records. Submit jobs with [`Cx::submit_replica_job`], which checks each job first.
     pub(crate) replica: &'a mut Replica,
     /// The read repairs in progress.
     pub(crate) repairs: &'a mut ReadRepairs,
@@ -79,11 +81,11 @@ pub(crate) struct Cx<'a> {
     /// Decides which values have expired, and creates last-write-wins timestamps.
     clock: &'a mut HybridClock,
     /// Paces background work.
-    pub(crate) governor: &'a mut Governor,
-    pub(crate) wake_permits: &'a mut WakePermits,
+    pub(crate) governor: &'a mut BackgroundThrottle,
+    pub(crate) wake_permits: &'a mut LongPollReadPermits,
     pub(crate) majorities: &'a mut MajorityQuorumCache,
     /// The client requests in progress.
-    load: &'a mut OpenRequests,
+    load: &'a mut OpenRequestCounts,
     pub(crate) rng: &'a mut Pcg64Mcg,
     pub(crate) out: &'a mut Outbox,
     /// Newly spawned operations that are not yet registered in the node's operation table.
@@ -98,10 +100,10 @@ pub(crate) struct SharedState {
     pub(crate) repairs: ReadRepairs,
     pub(crate) latencies: PeerLatencies,
     pub(crate) clock: HybridClock,
-    pub(crate) governor: Governor,
-    pub(crate) wake_permits: WakePermits,
+    pub(crate) governor: BackgroundThrottle,
+    pub(crate) wake_permits: LongPollReadPermits,
     majorities: MajorityQuorumCache,
-    pub(crate) load: OpenRequests,
+    pub(crate) load: OpenRequestCounts,
     pub(crate) rng: Pcg64Mcg,
     pub(crate) out: Outbox,
     spawned: Vec<(OpHandle, Box<dyn Operation>)>,
@@ -125,10 +127,10 @@ impl SharedState {
             repairs: ReadRepairs::default(),
             latencies: PeerLatencies::default(),
             clock: HybridClock::new(),
-            governor: Governor::new(options.stored_ring.transfer_share),
-            wake_permits: WakePermits::default(),
+            governor: BackgroundThrottle::new(options.stored_ring.transfer_share),
+            wake_permits: LongPollReadPermits::default(),
             majorities: MajorityQuorumCache::default(),
-            load: OpenRequests::default(),
+            load: OpenRequestCounts::default(),
             // Start operation handles in the lower half of their range, so that they never overflow.
             out: Outbox::new(
                 options.me,
@@ -163,7 +165,7 @@ impl SharedState {
 
 impl Cx<'_> {
     /// The client requests in progress.
-    pub(crate) const fn open_requests(&self) -> OpenRequests {
+    pub(crate) const fn open_requests(&self) -> OpenRequestCounts {
         *self.load
     }
 
@@ -191,7 +193,7 @@ impl Cx<'_> {
         {
             // Leave a quarter free, so that a flood of large reads cannot block writes or small reads.
             let reads_max = self.limits.request_bytes_max - self.limits.request_bytes_max / 4;
-            return self.reserve_memory_within(reads_max, bytes, size);
+            return self.reserve_memory_within_limit(reads_max, bytes, size);
         }
         Ok(())
     }
@@ -210,14 +212,14 @@ impl Cx<'_> {
         // The limit is higher than for gets, so they cannot starve writes, but leaves room for small
         // requests.
         let bytes_max = self.limits.request_bytes_max / 8 * 7;
-        self.reserve_memory_within(bytes_max, reserved, record.bytes.len())
+        self.reserve_memory_within_limit(bytes_max, reserved, record.bytes.len())
     }
 
     pub(crate) const fn release_memory(&mut self, reserved: usize) {
         self.load.bytes -= reserved;
     }
 
-    fn reserve_memory_within(
+    fn reserve_memory_within_limit(
         &mut self,
         bytes_max: usize,
         reserved: &mut usize,
@@ -226,7 +228,7 @@ impl Cx<'_> {
         // Exclude this read's own reservations, so that a record of any size can be read.
         if self.load.bytes - *reserved >= bytes_max {
             let limit = Limit::RequestBytesInFlight;
-            self.out.event(Event::Rejected { limit });
+            self.out.emit_event(Event::Rejected { limit });
             let message = format!("limit {limit} is reached on this node");
             return Err(ErrorBody::overloaded(limit, message).not_applied());
         }
@@ -245,7 +247,7 @@ impl Cx<'_> {
                     (urgency, RequestKind::from_response(&response))
                 {
                     self.governor
-                        .record_latency(kind, self.now.mono.since(since));
+                        .record_client_latency(kind, self.now.mono.since(since));
                 } else if let (RequestUrgency::Background, Response::Got(got)) =
                     (urgency, &mut response)
                 {
@@ -253,11 +255,12 @@ impl Cx<'_> {
                 }
                 *self.load.open_count_mut(urgency) -= 1;
                 self.load.bytes -= bytes;
-                self.out.push(Output::Reply { id, response });
+                self.out.push(NodeOutput::Reply { id, response });
             }
             Origin::Peer { node, rpc } => {
                 if let Response::Error(error) = &mut response
-                    && !ERROR_CAUSES_GATE.is_enabled_at(self.cluster.version())
+                    && !ERROR_CAUSES_GATE
+                        .is_enabled_at_version(self.cluster.cluster_format_version())
                 {
                     compat::strip_new_error_fields(error);
                 }
@@ -275,7 +278,7 @@ impl Cx<'_> {
                 self.load.bytes -= bytes;
                 self.out.notify_operation(
                     query,
-                    OperationNotice::ReadResponse(number, Box::new(response)),
+                    LocalResultNotice::ReadResponse(number, Box::new(response)),
                 );
             }
         }
@@ -306,17 +309,22 @@ impl Cx<'_> {
         result
     }
 
-    pub(crate) fn submit_job(&mut self, op: OpHandle, location: impl Into<Location>, job: Job) {
-        self.submit_job_for(Caller::Op(op), location, job);
+    pub(crate) fn submit_replica_job(
+        &mut self,
+        op: OpHandle,
+        location: impl Into<Location>,
+        job: Job,
+    ) {
+        self.submit_replica_job_for(JobRequester::Op(op), location, job);
     }
 
-    pub(crate) fn submit_job_for(
+    pub(crate) fn submit_replica_job_for(
         &mut self,
-        caller: Caller,
+        caller: JobRequester,
         location: impl Into<Location>,
         mut job: Job,
     ) {
-        if let Caller::Op(op) = caller {
+        if let JobRequester::Op(op) = caller {
             let me = self.cluster.me;
             self.out
                 .activity
@@ -327,7 +335,7 @@ impl Cx<'_> {
         if self.replica.is_quarantining_records() {
             return self
                 .replica
-                .reject_at_limit(caller, location, Limit::Quarantining);
+                .reject_job_over_limit(caller, location, Limit::Quarantining);
         }
         // Bucket ids are never reused. A late write must not bring a dropped bucket back.
         let stores_data = matches!(
@@ -342,7 +350,7 @@ impl Cx<'_> {
         if stores_data && self.cluster.catalogue.is_dropped(record_key.bucket) {
             return self
                 .replica
-                .reject_at_limit(caller, location, Limit::BucketDropped);
+                .reject_job_over_limit(caller, location, Limit::BucketDropped);
         }
         let current = self.replica.gc_epoch(record_key.token);
         if job.gc_epoch().is_some_and(|read| read < current) {
@@ -356,11 +364,11 @@ impl Cx<'_> {
                 && self.is_paxos_round_valid(record_key, ballot.round);
         } else if let Job::Merge(merge) | Job::MergeSynced(merge) = &job
             && let Some(timestamp) = merge.incoming.timestamp()
-            && !self.clock.observe(timestamp, self.now)
+            && !self.clock.advance_past_timestamp(timestamp, self.now)
         {
             // The record's timestamp is in the future. Report that, but merge the record: otherwise
             // the replicas would differ until that time.
-            self.out.event(Event::TimestampAhead {
+            self.out.emit_event(Event::TimestampAhead {
                 key: record_key.clone(),
                 timestamp,
             });
@@ -374,8 +382,8 @@ impl Cx<'_> {
     pub(crate) fn delete_stale_index_entry(&mut self, key: &RecordKey, entry: Bytes) {
         let bucket = self.cluster.catalogue.info(key.bucket);
         let indexes = bucket.map_or(&[][..], |bucket| &bucket.indexes);
-        self.submit_job_for(
-            Caller::Nobody,
+        self.submit_replica_job_for(
+            JobRequester::Nobody,
             key,
             Job::DeleteIndexEntry(entry, indexes.into()),
         );
@@ -414,7 +422,9 @@ impl Cx<'_> {
     /// True if this Paxos round is still valid for the key: no ring change has ended it.
     pub(crate) fn is_paxos_round_valid(&self, record_key: &RecordKey, round: Round) -> bool {
         let token = Token::new(record_key.token);
-        self.cluster.config.accepts_epoch(round.epoch(), token)
+        self.cluster
+            .config
+            .accepts_request_epoch(round.epoch(), token)
     }
 
     /// True if this node's copy of a strongly consistent key may count in a read quorum as Paxos-accepted.
@@ -440,12 +450,13 @@ impl Cx<'_> {
     }
 
     /// True if this data directory may lack records that its node has acknowledged.
-    pub(crate) fn must_rebuild(&self) -> bool {
-        self.cluster.must_rebuild(self.replica.identity())
+    pub(crate) fn must_rebuild_local_data(&self) -> bool {
+        self.cluster
+            .must_rebuild_local_data(self.replica.identity())
     }
 
     /// The job that moves a record into the quarantine, where only operators see it.
-    pub(crate) const fn quarantine_job(&self, record: Bytes) -> Job {
+    pub(crate) const fn build_quarantine_job(&self, record: Bytes) -> Job {
         Job::Quarantine(record, self.now.wall_ms)
     }
 
@@ -475,7 +486,7 @@ impl Cx<'_> {
         let mut order: Nodes = replicas
             .iter()
             .copied()
-            .filter(|node| self.cluster.reaches(*node))
+            .filter(|node| self.cluster.can_reach(*node))
             .collect();
         order.sort_by_key(|node| {
             let own = *node != self.cluster.me;
@@ -519,7 +530,7 @@ impl Cx<'_> {
 
     /// Returns the time against which a record's values are checked for expiry. `None` if a value
     /// can expire and the cluster's time is unknown.
-    pub(crate) fn time_for_expiry(&self, record: &VersionSet) -> Option<u64> {
+    pub(crate) fn now_for_expiry_check(&self, record: &VersionSet) -> Option<u64> {
         let is_timeless = || (!record.can_expire()).then_some(0);
         self.cluster_time_ms().or_else(is_timeless)
     }

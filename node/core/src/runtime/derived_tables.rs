@@ -8,7 +8,7 @@
 //! - **Order.** Each staged write is finished exactly once, in the order of staging. Tables are called per
 //!   record, so a batch may contain any number of records.
 //! - **Full disks.** The store may reject any batch, and still apply later ones. The table is notified.
-//! - **Losses.** A table is notified of each [`RecordLoss`]. The batch that deletes the store's loss marker
+//! - **Losses.** A table is notified of each [`RecordLossEvent`]. The batch that deletes the store's loss marker
 //!   also invalidates the table on disk, so an incomplete table cannot look complete after a crash.
 //! - **Maintenance.** A table has at most one store command in flight, and pauses during a quarantine.
 //!
@@ -23,13 +23,13 @@ use smallvec::SmallVec;
 
 use crate::{
     effect::outbox::{AfterPersistAction, ScanPurpose},
-    replica::{RecordChange, RecordWrite},
+    replica::{CompletedRecordWrite, PendingRecordWrite},
     runtime::context::Cx,
-    storage::{Command, IoId, ScanBounds, ScanResult, Table, Write, lost_range::RecordLoss},
+    storage::{Command, IoId, ScanBounds, ScanResult, Table, Write, lost_range::RecordLossEvent},
 };
 
 /// How long maintenance waits when it is blocked by a full disk or by corruption.
-pub(crate) const BACKOFF: Duration = Duration::from_secs(1);
+pub(crate) const BLOCKED_MAINTENANCE_BACKOFF: Duration = Duration::from_secs(1);
 
 /// A table whose rows are computed from this node's records.
 pub(crate) trait DerivedTable: fmt::Debug {
@@ -37,17 +37,17 @@ pub(crate) trait DerivedTable: fmt::Debug {
     fn configure(&mut self, _cx: &Cx<'_>) {}
 
     /// Adds the table's rows to the batch that writes a record. The rows must be correct for every
-    /// [state](RecordWrite::possible_prior_states) that the record may have on disk before this write.
-    fn stage_rows(&mut self, cx: &Cx<'_>, write: RecordWrite<'_>, batch: &mut Vec<Write>);
+    /// [state](PendingRecordWrite::possible_prior_states) that the record may have on disk before this write.
+    fn stage_rows(&mut self, cx: &Cx<'_>, write: PendingRecordWrite<'_>, batch: &mut Vec<Write>);
 
     /// Handles the completion of the oldest staged write. `change` is `None` if the disk was full.
-    fn on_write_finished(&mut self, _cx: &Cx<'_>, _change: Option<&RecordChange>) {}
+    fn on_write_finished(&mut self, _cx: &Cx<'_>, _change: Option<&CompletedRecordWrite>) {}
 
     /// Invalidates the state that the loss of records may affect. The result of a running scan is discarded.
-    fn invalidate(&mut self, cx: &Cx<'_>, loss: RecordLoss);
+    fn invalidate(&mut self, cx: &Cx<'_>, loss: RecordLossEvent);
 
     /// Returns the write that makes the invalidation survive a restart. `None` if none is needed.
-    fn invalidate_on_disk(&self, loss: RecordLoss) -> Option<Write>;
+    fn invalidate_on_disk(&self, loss: RecordLossEvent) -> Option<Write>;
 
     /// Takes one step of background work, such as a build or a trim. `busy` is the time since the last
     /// [`MaintenanceTrigger::Due`], by which a table paces itself.
@@ -56,7 +56,7 @@ pub(crate) trait DerivedTable: fmt::Debug {
         cx: &mut Cx<'_>,
         trigger: MaintenanceTrigger<'_>,
         busy: Duration,
-    ) -> MaintenanceStep;
+    ) -> NextMaintenanceStep;
 }
 
 /// Why [`DerivedTable::maintain`] is called.
@@ -74,7 +74,7 @@ pub(crate) enum MaintenanceTrigger<'a> {
 
 /// The next action of a table's background work.
 #[derive(Debug)]
-pub(crate) enum MaintenanceStep {
+pub(crate) enum NextMaintenanceStep {
     Scan(Table, ScanBounds),
     /// Write a batch. Unless it is empty, it completes after all writes that were staged before it.
     Write(Vec<Write>),
@@ -85,7 +85,7 @@ pub(crate) enum MaintenanceStep {
 
 /// What the maintenance of a table waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum MaintenanceWait {
+enum MaintenanceWaitReason {
     Time,
     Scan(IoId),
     Write(IoId),
@@ -93,7 +93,7 @@ enum MaintenanceWait {
 
 #[derive(Clone, Copy, Debug)]
 struct MaintenanceTask {
-    awaits: MaintenanceWait,
+    awaits: MaintenanceWaitReason,
     /// When the task is next due. While it waits for the store, when its current step began.
     due: Instant,
 }
@@ -101,7 +101,7 @@ struct MaintenanceTask {
 impl MaintenanceTask {
     const fn due_at(due: Instant) -> Self {
         Self {
-            awaits: MaintenanceWait::Time,
+            awaits: MaintenanceWaitReason::Time,
             due,
         }
     }
@@ -117,11 +117,11 @@ impl MaintenanceSchedule {
         let waiting = self
             .0
             .values()
-            .filter(|task| task.awaits == MaintenanceWait::Time);
+            .filter(|task| task.awaits == MaintenanceWaitReason::Time);
         waiting.map(|task| task.due).min()
     }
 
-    fn maintenance_wait_of(&self, position: usize) -> Option<MaintenanceWait> {
+    fn maintenance_wait_of(&self, position: usize) -> Option<MaintenanceWaitReason> {
         self.0.get(&position).map(|task| task.awaits)
     }
 }
@@ -140,7 +140,7 @@ impl DerivedTables<'_> {
             table.configure(cx);
             if matches!(
                 self.schedule.maintenance_wait_of(position),
-                Some(MaintenanceWait::Time) | None
+                Some(MaintenanceWaitReason::Time) | None
             ) {
                 self.schedule
                     .0
@@ -167,19 +167,19 @@ impl DerivedTables<'_> {
     }
 
     /// Notifies all tables that the oldest staged write completed. `change` is `None` if the disk was full.
-    pub(crate) fn on_write_finished(self, cx: &Cx<'_>, change: Option<&RecordChange>) {
+    pub(crate) fn on_write_finished(self, cx: &Cx<'_>, change: Option<&CompletedRecordWrite>) {
         for table in self.tables {
             table.on_write_finished(cx, change);
         }
     }
 
     /// Notifies all tables of a loss of records, and abandons running scans, which may return lost data.
-    pub(crate) fn invalidate(self, cx: &Cx<'_>, loss: RecordLoss) {
+    pub(crate) fn invalidate(self, cx: &Cx<'_>, loss: RecordLossEvent) {
         for (position, table) in self.tables.into_iter().enumerate() {
             table.invalidate(cx, loss);
             if !matches!(
                 self.schedule.maintenance_wait_of(position),
-                Some(MaintenanceWait::Write(_))
+                Some(MaintenanceWaitReason::Write(_))
             ) {
                 self.schedule
                     .0
@@ -189,7 +189,7 @@ impl DerivedTables<'_> {
     }
 
     /// Adds each table's invalidation to the batch that deletes the store's loss marker.
-    pub(crate) fn invalidate_on_disk(self, loss: RecordLoss, batch: &mut Vec<Write>) {
+    pub(crate) fn invalidate_on_disk(self, loss: RecordLossEvent, batch: &mut Vec<Write>) {
         batch.extend(
             self.tables
                 .iter()
@@ -199,7 +199,7 @@ impl DerivedTables<'_> {
 
     /// Runs the maintenance that is due.
     pub(crate) fn on_timeout(self, cx: &mut Cx<'_>) {
-        self.resume_maintenance(cx, MaintenanceTrigger::Due, MaintenanceWait::Time);
+        self.resume_maintenance(cx, MaintenanceTrigger::Due, MaintenanceWaitReason::Time);
     }
 
     /// Passes a page to the table that has requested it.
@@ -213,7 +213,7 @@ impl DerivedTables<'_> {
         self.resume_maintenance(
             cx,
             MaintenanceTrigger::Scanned { page, more },
-            MaintenanceWait::Scan(io_id),
+            MaintenanceWaitReason::Scan(io_id),
         );
     }
 
@@ -222,16 +222,16 @@ impl DerivedTables<'_> {
         self.resume_maintenance(
             cx,
             MaintenanceTrigger::Written,
-            MaintenanceWait::Write(io_id),
+            MaintenanceWaitReason::Write(io_id),
         );
     }
 
     /// Notifies a table that its batch was rejected because the disk is full.
-    pub(crate) fn on_batch_rejected(self, cx: &mut Cx<'_>, io_id: IoId) {
+    pub(crate) fn on_batch_disk_full(self, cx: &mut Cx<'_>, io_id: IoId) {
         self.resume_maintenance(
             cx,
             MaintenanceTrigger::Rejected,
-            MaintenanceWait::Write(io_id),
+            MaintenanceWaitReason::Write(io_id),
         );
     }
 
@@ -240,7 +240,7 @@ impl DerivedTables<'_> {
         self,
         cx: &mut Cx<'_>,
         trigger: MaintenanceTrigger<'_>,
-        arrived: MaintenanceWait,
+        arrived: MaintenanceWaitReason,
     ) {
         let now = cx.now.mono;
         for (position, table) in self.tables.into_iter().enumerate() {
@@ -253,9 +253,9 @@ impl DerivedTables<'_> {
                 continue;
             };
             let began = match arrived {
-                MaintenanceWait::Time if now < task.due => continue,
-                MaintenanceWait::Time => now,
-                MaintenanceWait::Scan(_) | MaintenanceWait::Write(_) => task.due,
+                MaintenanceWaitReason::Time if now < task.due => continue,
+                MaintenanceWaitReason::Time => now,
+                MaintenanceWaitReason::Scan(_) | MaintenanceWaitReason::Write(_) => task.due,
             };
             match run_maintenance_step(table, cx, trigger, began) {
                 Some(next) => self.schedule.0.insert(position, next),
@@ -279,7 +279,7 @@ fn run_maintenance_step(
     let now = cx.now.mono;
     let awaiting = |awaits| Some(MaintenanceTask { awaits, due: began });
     match table.maintain(cx, trigger, now.since(began)) {
-        MaintenanceStep::Scan(table, bounds) => {
+        NextMaintenanceStep::Scan(table, bounds) => {
             let io_id = cx.out.new_io_id();
             cx.out.queue_store_scan(
                 ScanPurpose::DerivedTable,
@@ -289,18 +289,19 @@ fn run_maintenance_step(
                     bounds,
                 },
             );
-            awaiting(MaintenanceWait::Scan(io_id))
+            awaiting(MaintenanceWaitReason::Scan(io_id))
         }
-        MaintenanceStep::Write(batch) if batch.is_empty() => {
+        NextMaintenanceStep::Write(batch) if batch.is_empty() => {
             run_maintenance_step(table, cx, MaintenanceTrigger::Written, began)
         }
-        MaintenanceStep::Write(batch) => {
+        NextMaintenanceStep::Write(batch) => {
             let io_id = cx.out.peek_io_id();
-            cx.out.persist(batch, AfterPersistAction::DerivedTable);
-            awaiting(MaintenanceWait::Write(io_id))
+            cx.out
+                .persist_node_state(batch, AfterPersistAction::DerivedTable);
+            awaiting(MaintenanceWaitReason::Write(io_id))
         }
-        MaintenanceStep::Wait(pause) => Some(MaintenanceTask::due_at(now + pause)),
-        MaintenanceStep::Idle => None,
+        NextMaintenanceStep::Wait(pause) => Some(MaintenanceTask::due_at(now + pause)),
+        NextMaintenanceStep::Idle => None,
     }
 }
 

@@ -17,7 +17,7 @@ const PERMIT_TTL: Duration = Duration::from_secs(1);
 
 /// The long polls that hold a permit to read, and those queued for one.
 #[derive(Debug, Default)]
-pub(crate) struct WakePermits {
+pub(crate) struct LongPollReadPermits {
     /// The holders of permits, and when they got them.
     holders: BTreeMap<OpHandle, Instant>,
     queued: BTreeSet<OpHandle>,
@@ -25,7 +25,7 @@ pub(crate) struct WakePermits {
     order: VecDeque<OpHandle>,
 }
 
-impl WakePermits {
+impl LongPollReadPermits {
     /// Returns true if the operation has one of the `max` permits now. If not, it is queued.
     pub(crate) fn acquire(&mut self, handle: OpHandle, now: Instant, max: usize) -> bool {
         if self.holders.contains_key(&handle) || self.queued.is_empty() && self.holders.len() < max

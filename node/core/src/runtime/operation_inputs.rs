@@ -7,7 +7,8 @@ use quorate_wire::{Cause, ErrorBody, ErrorCode};
 use super::request_origin::Origin;
 use crate::{
     effect::{
-        internal_message::OperationNotice, node_io::RequestId, request_tracking::timeline::CallKind,
+        internal_message::LocalResultNotice, node_io::RequestId,
+        request_tracking::timeline::CallKind,
     },
     message::{Message, RpcId, rpc::Call},
     replica::{JobResult, PaxosResult},
@@ -24,21 +25,21 @@ pub(crate) enum Input {
     /// A node has replied to one of the operation's requests.
     Reply(Reply),
     /// Another component of this node has finished work for the operation.
-    Notice(OperationNotice),
+    Notice(LocalResultNotice),
     /// The timeout that the operation returned in its last [`Flow`] has expired.
     Timeout,
     /// The client has cancelled the request. It must still get exactly one response, now or later.
     Cancel,
     /// The node has adopted a new cluster configuration, so keys may have other owners.
     ConfigChanged,
-    /// The GC epoch has risen in the operation's [`GcEpochSlots`]. Records that it has read may hold deleted
+    /// The GC epoch has risen in the operation's [`HeldGcEpochSlots`]. Records that it has read may hold deleted
     /// values, and peers reject them.
     GcEpochRaised,
 }
 
 impl Input {
     /// Returns the peer or disk call that this input completes, for the request's timeline.
-    pub(super) fn completed_call(&self, me: NodeId) -> Option<(NodeId, CallKind)> {
+    pub(super) fn completed_call_for_trace(&self, me: NodeId) -> Option<(NodeId, CallKind)> {
         match self {
             Self::Reply(reply) => match &reply.body {
                 ReplyBody::Message(message) => {
@@ -47,14 +48,14 @@ impl Input {
                 // Only a forward ends here. Other calls are resent to the same node, and stay open.
                 ReplyBody::StaleEpoch => Some((reply.from, CallKind::Forward)),
             },
-            Self::Notice(OperationNotice::JobDone(done)) => {
+            Self::Notice(LocalResultNotice::JobDone(done)) => {
                 let is_syncing = matches!(
                     done,
                     JobResult::Coordinated { .. } | JobResult::Strong(PaxosResult::Proposed { .. })
                 );
                 (!is_syncing).then_some((me, CallKind::Disk))
             }
-            Self::Notice(OperationNotice::Repaired(repaired)) => {
+            Self::Notice(LocalResultNotice::Repaired(repaired)) => {
                 Some((repaired.replica, CallKind::Write))
             }
             Self::Notice(_)
@@ -112,7 +113,7 @@ pub(crate) struct OperationFlags {
     /// The client's request whose cancellation causes an [`Input::Cancel`].
     pub(crate) request: Option<RequestId>,
     /// The slots whose GC epochs cause an [`Input::GcEpochRaised`].
-    pub(crate) gc_slots: GcEpochSlots,
+    pub(crate) gc_slots: HeldGcEpochSlots,
     pub(crate) role: Option<ExclusiveKeyRole>,
     /// True if the operation serves another node's client. A node that shuts down waits for it.
     pub(crate) is_forwarded: bool,
@@ -141,16 +142,16 @@ impl OperationFlags {
 
 /// The slots (256ths of the token space, each with its own GC epoch) from which an operation holds records.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum GcEpochSlots {
+pub(crate) enum HeldGcEpochSlots {
     #[default]
     None,
     One(u8),
     All,
 }
 
-impl GcEpochSlots {
+impl HeldGcEpochSlots {
     /// Returns the slot of one token.
-    pub(crate) const fn for_token(token: u64) -> Self {
+    pub(crate) const fn gc_slot_of_token(token: u64) -> Self {
         Self::One(slot_of_token(token))
     }
 }

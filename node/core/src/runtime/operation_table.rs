@@ -20,12 +20,12 @@ use quorate_ring::NodeId;
 pub(crate) use super::{
     context::Operation,
     operation_inputs::{
-        ExclusiveKeyRole, Flow, GcEpochSlots, Input, OperationFlags, Reply, ReplyBody,
+        ExclusiveKeyRole, Flow, HeldGcEpochSlots, Input, OperationFlags, Reply, ReplyBody,
         cancelled_error,
     },
 };
 use crate::{
-    effect::{internal_message::OperationNotice, node_io::RequestId},
+    effect::{internal_message::LocalResultNotice, node_io::RequestId},
     message::{Message, RpcId},
     replica::OpHandle,
     runtime::context::Cx,
@@ -65,7 +65,7 @@ pub(crate) struct Operations {
     by_timeout: Index<Instant>,
     by_request: Index<RequestId>,
     /// The order of `TypeId`s differs between builds, so for determinism it must not affect any output.
-    by_kind: LiteMap<TypeId, Index<GcEpochSlots>>,
+    by_kind: LiteMap<TypeId, Index<HeldGcEpochSlots>>,
     proposers: BTreeMap<RecordKey, OpHandle>,
     recoveries: BTreeMap<RecordKey, OpHandle>,
     forwarded_count: usize,
@@ -158,7 +158,7 @@ impl Operations {
     fn step(&mut self, cx: &mut Cx<'_>, handle: OpHandle, input: Input) {
         self.register_spawned(cx);
         // Record the reply even if the operation has ended, or its request's timeline would blame the peer.
-        if let Some((node, kind)) = input.completed_call(cx.cluster.me) {
+        if let Some((node, kind)) = input.completed_call_for_trace(cx.cluster.me) {
             cx.out
                 .activity
                 .on_call_response(cx.now.mono, handle, node, kind);
@@ -215,7 +215,7 @@ impl Operations {
         &mut self,
         cx: &mut Cx<'_>,
         handle: OpHandle,
-        notice: OperationNotice,
+        notice: LocalResultNotice,
     ) {
         self.step(cx, handle, Input::Notice(notice));
     }
@@ -227,7 +227,7 @@ impl Operations {
     }
 
     /// Wakes up to `WAKE_BATCH_MAX` operations whose timeout has expired.
-    pub(crate) fn wake_due(&mut self, cx: &mut Cx<'_>) {
+    pub(crate) fn wake_timed_out_operations(&mut self, cx: &mut Cx<'_>) {
         self.notify_batch_of_config_change(cx);
         for _ in 0..WAKE_BATCH_MAX {
             match self.by_timeout.first() {
@@ -259,7 +259,7 @@ impl Operations {
         self.register_spawned(cx);
         self.config_changes += 1;
         let is_urgent =
-            |(_, handle): &&(GcEpochSlots, OpHandle)| !self.running[handle].tags.is_waiter;
+            |(_, handle): &&(HeldGcEpochSlots, OpHandle)| !self.running[handle].tags.is_waiter;
         let urgent = self
             .by_kind
             .values()
@@ -298,8 +298,8 @@ impl Operations {
         self.register_spawned(cx);
         let mut handles = BTreeSet::new();
         for of_kind in self.by_kind.values() {
-            handles.extend(handles_in_index(of_kind, GcEpochSlots::One(slot)));
-            handles.extend(handles_in_index(of_kind, GcEpochSlots::All));
+            handles.extend(handles_in_index(of_kind, HeldGcEpochSlots::One(slot)));
+            handles.extend(handles_in_index(of_kind, HeldGcEpochSlots::All));
         }
         for handle in handles {
             self.step(cx, handle, Input::GcEpochRaised);
@@ -341,7 +341,7 @@ impl Operations {
     }
 
     /// Returns the number of operations that serve requests forwarded by other nodes.
-    pub(crate) const fn forwarded_count(&self) -> usize {
+    pub(crate) const fn forwarded_request_count(&self) -> usize {
         self.forwarded_count
     }
 }

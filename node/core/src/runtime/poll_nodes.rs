@@ -58,7 +58,10 @@ impl<C: Call> Operation for PollNodesOp<C> {
             }
         }
         if cx.now.mono < self.deadline
-            && self.responses.pending().any(|node| cx.cluster.is_up(node))
+            && self
+                .responses
+                .pending_nodes()
+                .any(|node| cx.cluster.is_up(node))
         {
             return self.wait_for_next_timeout();
         }

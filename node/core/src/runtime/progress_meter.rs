@@ -46,7 +46,7 @@ impl ProgressMeter {
     }
 
     /// Counts a step of `bytes`, after which `millionths` of the job are done.
-    pub(crate) fn advance(&mut self, now: Instant, bytes: u64, millionths: u32) {
+    pub(crate) fn record_progress(&mut self, now: Instant, bytes: u64, millionths: u32) {
         self.latest = Sample {
             at: now,
             bytes: self.latest.bytes.saturating_add(bytes),
@@ -103,7 +103,7 @@ mod tests {
     fn resumed_work_counts_for_progress_but_not_rate() {
         let mut meter = ProgressMeter::new(at(0), 5_000, 500_000);
         assert_eq!(meter.progress(at(0)).seconds_left, None);
-        meter.advance(at(10), 1_000, 600_000);
+        meter.record_progress(at(10), 1_000, 600_000);
         let expected = JobProgress {
             bytes: 6_000,
             millionths: 600_000,
@@ -117,7 +117,7 @@ mod tests {
     fn rate_tracks_throughput_and_drops_during_stall() {
         let mut meter = ProgressMeter::new(at(0), 0, 0);
         for second in 1..=100 {
-            meter.advance(at(second), if second < 70 { 1_000 } else { 10 }, second);
+            meter.record_progress(at(second), if second < 70 { 1_000 } else { 10 }, second);
         }
         assert_eq!(meter.progress(at(100)).bytes_per_second, 10);
         assert_eq!(meter.progress(at(1_000)).bytes_per_second, 0);

@@ -15,7 +15,7 @@ use quorate_ring::NodeId;
 use crate::{
     cluster::Cluster,
     effect::{
-        internal_message::{OperationNotice, RepairFailure, RepairOutcome},
+        internal_message::{LocalResultNotice, RepairFailure, RepairOutcome},
         observability_event::Event,
         outbox::Outbox,
     },
@@ -31,7 +31,7 @@ use crate::{
 
 /// The merged result of a read, to be sent to a stale replica.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct RepairRecord<'a> {
+pub(crate) struct MergedRecordForRepair<'a> {
     pub(crate) record_key: &'a RecordKey,
     pub(crate) merged: &'a VersionSet,
     /// `merged`, encoded as a record.
@@ -68,16 +68,16 @@ impl ReadRepairs {
 
     /// Brings one replica up to date. Operations that need the same repair share one message. The
     /// waiting operation, if any, is notified of the outcome.
-    pub(crate) fn start(
+    pub(crate) fn start_replica_repair(
         &mut self,
         cluster: &Cluster,
         out: &mut Outbox,
         replica: NodeId,
-        record: RepairRecord<'_>,
+        record: MergedRecordForRepair<'_>,
         waiter: Option<OpHandle>,
         rpc_timeout: Duration,
     ) {
-        let RepairRecord {
+        let MergedRecordForRepair {
             record_key,
             merged,
             bytes,
@@ -85,7 +85,7 @@ impl ReadRepairs {
         } = record;
         let slot = (record_key.clone(), replica);
         if let Some(repair) = self.running.get_mut(&slot)
-            && repair.version_set.includes(merged)
+            && repair.version_set.subsumes_state(merged)
         {
             repair.waiters.extend(waiter);
             let rpc = repair.rpc;
@@ -145,7 +145,7 @@ impl ReadRepairs {
         };
         self.running.insert(slot, repair);
         self.rpcs.insert((replica, rpc), record_key.clone());
-        out.event(Event::ReadRepair {
+        out.emit_event(Event::ReadRepair {
             replica,
             blocking: waiter.is_some(),
         });
@@ -261,7 +261,7 @@ fn notify_waiters(
     for op in waiting {
         let rejection = rejection.cloned();
         let repaired = RepairOutcome { replica, rejection };
-        out.notify_operation(op, OperationNotice::Repaired(repaired));
+        out.notify_operation(op, LocalResultNotice::Repaired(repaired));
     }
 }
 

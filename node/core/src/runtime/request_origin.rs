@@ -38,13 +38,13 @@ pub(crate) enum RequestUrgency {
 
 /// The number and size of the client requests in progress.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct OpenRequests {
+pub(crate) struct OpenRequestCounts {
     pub(crate) requests: usize,
     pub(crate) waiters: usize,
     pub(crate) bytes: usize,
 }
 
-impl OpenRequests {
+impl OpenRequestCounts {
     /// Counts a new client request as in progress, and returns the `Origin` to reply to.
     pub(crate) const fn begin_request(
         &mut self,

@@ -109,7 +109,11 @@ impl<C: Call, A> Gather<C, A> {
 
     /// Returns the sender and body of a reply, if the current round awaits it. The sender stays pending until
     /// its response is [recorded](Self::record_response).
-    pub(crate) fn accept_reply(&self, cx: &mut Cx<'_>, reply: Reply) -> Option<(NodeId, C::Reply)> {
+    pub(crate) fn unpack_awaited_reply(
+        &self,
+        cx: &mut Cx<'_>,
+        reply: Reply,
+    ) -> Option<(NodeId, C::Reply)> {
         let from = reply.from;
         let pending = self
             .pending_request(from)
@@ -126,7 +130,7 @@ impl<C: Call, A> Gather<C, A> {
     }
 
     /// Starts the timer of this round.
-    pub(crate) fn set_timer(&mut self, cx: &Cx<'_>, timer: ResendTimer) {
+    pub(crate) fn start_resend_timer(&mut self, cx: &Cx<'_>, timer: ResendTimer) {
         self.timer.insert(timer).start(cx.now.mono);
     }
 
@@ -199,7 +203,7 @@ impl<C: Call, A> Gather<C, A> {
 
     /// True if no node is pending.
     pub(crate) fn is_complete(&self) -> bool {
-        self.pending().next().is_none()
+        self.pending_nodes().next().is_none()
     }
 
     /// Returns the nodes that are pending or have responded. All iterators are in the order of node ids.
@@ -208,7 +212,7 @@ impl<C: Call, A> Gather<C, A> {
     }
 
     /// Returns the nodes that were called and have not responded.
-    pub(crate) fn pending(&self) -> impl Iterator<Item = NodeId> {
+    pub(crate) fn pending_nodes(&self) -> impl Iterator<Item = NodeId> {
         self.pending_requests().map(|(node, _)| node)
     }
 
@@ -260,9 +264,9 @@ impl<C: Call, A> Gather<C, A> {
 }
 
 impl<C: Call> Gather<C> {
-    /// [Accepts](Self::accept_reply) a reply, and records it as it is.
+    /// [Accepts](Self::unpack_awaited_reply) a reply, and records it as it is.
     pub(crate) fn record_reply(&mut self, cx: &mut Cx<'_>, reply: Reply) {
-        if let Some((from, response)) = self.accept_reply(cx, reply) {
+        if let Some((from, response)) = self.unpack_awaited_reply(cx, reply) {
             self.record_response(from, response);
         }
     }

@@ -20,7 +20,7 @@ use crate::{
     },
     serve::{
         admin::{explain_key::ExplainOp, maintenance, status},
-        change_feed::{long_poll::WaitOp, page_coordinator::FeedOp},
+        change_feed::{long_poll::LongPollOp, page_coordinator::FeedOp},
         get,
         put::{
             self, Coordinator, CoordinatorRole,
@@ -29,14 +29,19 @@ use crate::{
         range_read::{key_listing::ListingOp, query::QueryOp},
         strong,
         validate::{
-            EventualWrite, ValidWrite, WriteSource, invalid_argument_error, resolve_key, validate,
+            EventualWrite, ValidWrite, WriteSource, invalid_argument_error, resolve_bucket_and_key,
+            validate,
         },
         write_batch,
     },
 };
 
 /// Applies admission control. Returns the request's bytes for the memory limit, or the limit it exceeds.
-pub(crate) fn admit(cx: &Cx<'_>, request: &Request, failed: bool) -> Result<usize, Limit> {
+pub(crate) fn check_admission_limits(
+    cx: &Cx<'_>,
+    request: &Request,
+    failed: bool,
+) -> Result<usize, Limit> {
     let (bytes, _) = size_and_error_suffix(request);
     let rejects = |drains: Option<Instant>| {
         drains.is_some_and(|since| since + cx.limits.drain_grace <= cx.now.mono)
@@ -95,7 +100,7 @@ fn size_and_error_suffix(request: &Request) -> (usize, &'static str) {
                 .min(VALUE_BYTES_MAX),
             "; nothing was applied",
         ),
-        Request::WriteBatch(batch) => (batch.bytes(), "; nothing was applied"),
+        Request::WriteBatch(batch) => (batch.payload_size(), "; nothing was applied"),
         Request::Bucket(_) | Request::RingChange(_) | Request::Access(_) => {
             (0, "; nothing was changed")
         }
@@ -199,7 +204,7 @@ pub(crate) fn dispatch_request(
         }
         Request::Wait(request) => {
             let handle = cx.out.new_op_handle();
-            operations.register(handle, WaitOp::start(cx, handle, origin, *request)?);
+            operations.register(handle, LongPollOp::start(cx, handle, origin, *request)?);
             Ok(())
         }
         Request::Feed(request) => {
@@ -209,7 +214,8 @@ pub(crate) fn dispatch_request(
         }
         Request::Maintenance(request) => maintenance::begin(cx, origin, request),
         Request::Explain(explain) => {
-            let (_, record_key) = resolve_key(cx, &explain.bucket, &explain.key, &explain.sort)?;
+            let (_, record_key) =
+                resolve_bucket_and_key(cx, &explain.bucket, &explain.key, &explain.sort)?;
             let handle = cx.out.new_op_handle();
             let deadline = cx.cluster.request_deadline(explain.timeout_ms);
             let op = ExplainOp::start(cx, handle, origin, record_key, deadline);
@@ -221,7 +227,7 @@ pub(crate) fn dispatch_request(
             Ok(())
         }
         Request::Ring => {
-            let reply = ring_reply(cx);
+            let reply = routing_ring_reply(cx);
             cx.reply(origin, Response::Ring(reply));
             Ok(())
         }
@@ -256,7 +262,7 @@ fn start_in_cursor_generation<T>(
 }
 
 /// Returns the ring by which clients route their requests.
-pub(crate) fn ring_reply(cx: &Cx<'_>) -> RingReply {
+pub(crate) fn routing_ring_reply(cx: &Cx<'_>) -> RingReply {
     RingReply {
         ring: cx.cluster.routing_ring().to_bytes().into(),
         state: cx.cluster.config.phase,
@@ -355,7 +361,7 @@ fn begin_write(
             if should_try_owners_first(cx, &write, node) =>
         {
             let coordinators = CoordinatorCandidates::owners_then_this_node(cx, write.record_key)
-                .without_owner(node);
+                .without_candidate(node);
             let op = ForwardOp::new(cx, handle, origin, original, coordinators, deadline);
             operations.register(handle, op.start(cx)?);
             return Ok(());
@@ -383,7 +389,7 @@ fn begin_write(
 /// True if this fallback should try forwarding to the owners before coordinating the write itself. An owner
 /// reuses its version vector entry for a key, whereas a fallback adds new entries, which accumulate.
 fn should_try_owners_first(cx: &Cx<'_>, write: &EventualWrite, sender: NodeId) -> bool {
-    let may_respond = |owner: &NodeId| *owner != sender && cx.cluster.reaches(*owner);
+    let may_respond = |owner: &NodeId| *owner != sender && cx.cluster.can_reach(*owner);
     let owners = cx.cluster.owners_serving_this_site(&write.record_key);
     // A node forwards to itself only after trying the owners. A resent write may already have timed out on
     // the same owners, and waiting again would exhaust its deadline.
@@ -402,7 +408,7 @@ fn coordinator_role(
     let fallbacks = || {
         let fallbacks = write
             .sloppy
-            .then(|| cluster.fallbacks_for(&write.record_key, me));
+            .then(|| cluster.fallbacks_in_owner_site(&write.record_key, me));
         fallbacks.unwrap_or_default()
     };
     match source {
@@ -410,7 +416,7 @@ fn coordinator_role(
             // Prefer another coordinator if this node's disk is nearly full, or if the write needs the
             // cluster's time and this node does not know it yet.
             let is_disk_low = cluster.host_status.disk_low && write.value.is_some();
-            let is_other = |node: &NodeId| *node != me && cluster.reaches(*node);
+            let is_other = |node: &NodeId| *node != me && cluster.can_reach(*node);
             let forwards = (is_disk_low || write.timing.lacks_cluster_time)
                 && (owners.iter().any(is_other) || fallbacks().iter().any(is_other));
             (owners.contains(&me) && !forwards).then_some(CoordinatorRole::Owner)
@@ -423,7 +429,7 @@ fn coordinator_role(
         {
             // Substitute for an unreachable owner. If there is none, substitute for the first owner, which
             // has not responded to the forwarding node.
-            let down = owners.iter().find(|node| !cluster.reaches(**node));
+            let down = owners.iter().find(|node| !cluster.can_reach(**node));
             down.or_else(|| owners.first())
                 .copied()
                 .map(CoordinatorRole::FallbackFor)

@@ -10,7 +10,7 @@ use quorate_wire::{ErrorBody, GetRequest};
 
 use crate::{
     cluster::{
-        buckets::{Bucket, check_quorum},
+        buckets::{Bucket, check_quorum_in_range},
         key_owners::QuorumSiteScope,
     },
     model::{
@@ -21,13 +21,13 @@ use crate::{
     serve::{
         get::quorum_read::{ReadOp, ReadRequester, ReadRules},
         strong,
-        validate::{resolve_key, session_vector, strong_quorum_option_error},
+        validate::{resolve_bucket_and_key, session_version_vector, strong_quorum_option_error},
     },
     storage::RecordKey,
 };
 
 /// Returns the rules of a read with these options.
-pub(crate) fn read_rules(
+pub(crate) fn build_quorum_read_rules(
     cx: &Cx<'_>,
     bucket: &Bucket,
     r: Option<u8>,
@@ -40,13 +40,13 @@ pub(crate) fn read_rules(
         }
         Threshold::Majority
     } else {
-        check_quorum("r", r.unwrap_or(info.r), 1, info.n)?;
-        check_quorum("pr", pr.unwrap_or(info.pr), 0, info.n)?;
+        check_quorum_in_range("r", r.unwrap_or(info.r), 1, info.n)?;
+        check_quorum_in_range("pr", pr.unwrap_or(info.pr), 0, info.n)?;
         Threshold::for_read(info, r, pr)
     };
     Ok(ReadRules {
         threshold,
-        scope: QuorumSiteScope::local(cx.cluster.me),
+        scope: QuorumSiteScope::entry_node_site_only(cx.cluster.me),
         sloppy: info.sloppy,
         must_prove_absence: true,
         all_conflicts: false,
@@ -60,8 +60,8 @@ pub(crate) fn validate_and_start(
     get: &GetRequest,
     deadline: Instant,
 ) -> Result<(), ErrorBody> {
-    let (bucket, record_key) = resolve_key(cx, &get.bucket, &get.key, &get.sort)?;
-    let mut rules = read_rules(cx, &bucket, get.r, get.pr)?;
+    let (bucket, record_key) = resolve_bucket_and_key(cx, &get.bucket, &get.key, &get.sort)?;
+    let mut rules = build_quorum_read_rules(cx, &bucket, get.r, get.pr)?;
     if get.sites.is_some() && !bucket.mode_rules().has_tunable_quorums() {
         return Err(strong_quorum_option_error(&bucket));
     }
@@ -74,7 +74,7 @@ pub(crate) fn validate_and_start(
     let seen = if bucket.mode_rules().uses_consensus() {
         VersionVector::new()
     } else {
-        session_vector(cx, &record_key, get)?
+        session_version_vector(cx, &record_key, get)?
     };
     start_after_change_notice(cx, origin, record_key, rules, seen, Nodes::new(), deadline)
 }
@@ -89,7 +89,7 @@ pub(crate) fn start_for_feed(
 ) -> Result<(), ErrorBody> {
     let rules = ReadRules {
         threshold: Threshold::Majority,
-        scope: QuorumSiteScope::local(cx.cluster.me),
+        scope: QuorumSiteScope::entry_node_site_only(cx.cluster.me),
         sloppy: false,
         must_prove_absence: true,
         all_conflicts: false,

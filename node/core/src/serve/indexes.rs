@@ -24,18 +24,20 @@ use quorate_wire::{IndexBuild, IndexInfo, JobProgress};
 use crate::{
     cluster::Cluster,
     effect::observability_event::Event,
-    model::key::{prefix_upper_bound, successor},
-    replica::{Caller, Job, LocalRecord, RecordWrite},
+    model::key::{next_store_key, prefix_upper_bound},
+    replica::{Job, JobRequester, LocalRecord, PendingRecordWrite},
     runtime::{
         background_throttle::BackgroundJob,
         context::Cx,
-        derived_tables::{BACKOFF, DerivedTable, MaintenanceStep, MaintenanceTrigger},
+        derived_tables::{
+            BLOCKED_MAINTENANCE_BACKOFF, DerivedTable, MaintenanceTrigger, NextMaintenanceStep,
+        },
         progress_meter::{ProgressMeter, token_to_millionths},
     },
     storage::{
         BucketId, RecordKey, ScanBounds, Table, Write,
-        lost_range::RecordLoss,
-        scan::token_of,
+        lost_range::RecordLossEvent,
+        scan::token_of_store_key,
         secondary_index::{self, BuildCursor},
     },
 };
@@ -73,7 +75,7 @@ enum IndexTask {
 
 /// The build state of this node's secondary indexes.
 #[derive(Debug)]
-pub(crate) struct Indexes {
+pub(crate) struct IndexBuildState {
     /// The indexes of each bucket that has any.
     defined: BTreeMap<BucketId, Arc<[IndexInfo]>>,
     built: BTreeSet<u64>,
@@ -84,7 +86,7 @@ pub(crate) struct Indexes {
     step: Option<IndexTask>,
 }
 
-impl DerivedTable for Indexes {
+impl DerivedTable for IndexBuildState {
     fn configure(&mut self, cx: &Cx<'_>) {
         let before = self.defined_index_ids();
         let buckets = cx.cluster.locally_indexed_buckets().into_iter();
@@ -106,7 +108,7 @@ impl DerivedTable for Indexes {
     }
 
     /// Writes the index entries of the record's new state, and deletes those of its possible prior states.
-    fn stage_rows(&mut self, _cx: &Cx<'_>, write: RecordWrite<'_>, batch: &mut Vec<Write>) {
+    fn stage_rows(&mut self, _cx: &Cx<'_>, write: PendingRecordWrite<'_>, batch: &mut Vec<Write>) {
         let Some(indexes) = self.defined.get(&write.key.bucket) else {
             return;
         };
@@ -129,20 +131,22 @@ impl DerivedTable for Indexes {
         batch.extend(new.into_iter().map(secondary_index::put_entry));
     }
 
-    fn invalidate(&mut self, _cx: &Cx<'_>, _loss: RecordLoss) {
+    fn invalidate(&mut self, _cx: &Cx<'_>, _loss: RecordLossEvent) {
         self.must_sweep = true;
         self.built.clear();
         self.cursor = None;
         self.step = None;
     }
 
-    fn invalidate_on_disk(&self, loss: RecordLoss) -> Option<Write> {
+    fn invalidate_on_disk(&self, loss: RecordLossEvent) -> Option<Write> {
         Some(match loss {
             // Opening the gap cleared `built`, so every index listed now was rebuilt after the loss.
-            RecordLoss::Gap(_) => {
+            RecordLossEvent::Gap(_) => {
                 secondary_index::store_built_indexes(&self.built, self.cursor.as_ref())
             }
-            RecordLoss::Quarantine => secondary_index::store_built_indexes(&BTreeSet::new(), None),
+            RecordLossEvent::Quarantine => {
+                secondary_index::store_built_indexes(&BTreeSet::new(), None)
+            }
         })
     }
 
@@ -151,32 +155,34 @@ impl DerivedTable for Indexes {
         cx: &mut Cx<'_>,
         trigger: MaintenanceTrigger<'_>,
         busy: Duration,
-    ) -> MaintenanceStep {
+    ) -> NextMaintenanceStep {
         match trigger {
-            MaintenanceTrigger::Due => self.next_step(cx),
+            MaintenanceTrigger::Due => self.next_build_or_sweep_step(cx),
             MaintenanceTrigger::Scanned {
                 page: Ok(page),
                 more,
             } => self.on_page_scanned(cx, page, more),
             // Retry later, since the store replaces a corrupt file automatically.
-            MaintenanceTrigger::Scanned { page: Err(_), .. } => MaintenanceStep::Wait(BACKOFF),
+            MaintenanceTrigger::Scanned { page: Err(_), .. } => {
+                NextMaintenanceStep::Wait(BLOCKED_MAINTENANCE_BACKOFF)
+            }
             MaintenanceTrigger::Written => {
                 if let Some(IndexTask::Scan(build, next)) = &self.step {
                     self.cursor = Some(build.build_cursor_at(next));
                 }
-                self.finish_build(cx);
-                MaintenanceStep::Wait(cx.governor.pause_after_step(BackgroundJob::Index, busy))
+                self.mark_built_if_last_batch(cx);
+                NextMaintenanceStep::Wait(cx.governor.pause_after_step(BackgroundJob::Index, busy))
             }
             // The disk is full. Later, restart the sweep or resume the build from its stored cursor.
             MaintenanceTrigger::Rejected => {
                 self.must_sweep |= matches!(self.step.take(), Some(IndexTask::Sweep(_)) | None);
-                MaintenanceStep::Wait(BACKOFF)
+                NextMaintenanceStep::Wait(BLOCKED_MAINTENANCE_BACKOFF)
             }
         }
     }
 }
 
-impl Indexes {
+impl IndexBuildState {
     /// Restores the build state. `stored` is the list of built indexes on disk, if there is one.
     pub(crate) fn new(stored: Option<&Bytes>) -> Self {
         Self {
@@ -225,14 +231,16 @@ impl Indexes {
         indexes.map(|index| index.id).collect()
     }
 
-    fn next_step(&mut self, cx: &Cx<'_>) -> MaintenanceStep {
+    fn next_build_or_sweep_step(&mut self, cx: &Cx<'_>) -> NextMaintenanceStep {
         // Pause builds while disk space is low.
         let is_blocked = cx.cluster.host_status.disk_low;
         match &self.step {
-            Some(IndexTask::Scan(..)) if is_blocked => MaintenanceStep::Wait(BACKOFF),
+            Some(IndexTask::Scan(..)) if is_blocked => {
+                NextMaintenanceStep::Wait(BLOCKED_MAINTENANCE_BACKOFF)
+            }
             Some(IndexTask::Scan(build, from)) => {
                 let only = Some(build.bucket);
-                MaintenanceStep::Scan(
+                NextMaintenanceStep::Scan(
                     Table::Objects,
                     ScanBounds {
                         only_bucket: only,
@@ -241,19 +249,23 @@ impl Indexes {
                 )
             }
             Some(IndexTask::Sweep(from)) => {
-                MaintenanceStep::Scan(Table::Index, page_bounds(cx, from.clone()))
+                NextMaintenanceStep::Scan(Table::Index, page_bounds(cx, from.clone()))
             }
             Some(IndexTask::Finish(_)) | None => self.begin_sweep_or_build(cx, is_blocked),
         }
     }
 
     /// Begins a sweep, or else resumes the unfinished build, or builds the next bucket's new indexes.
-    fn begin_sweep_or_build(&mut self, cx: &Cx<'_>, is_blocked: bool) -> MaintenanceStep {
+    fn begin_sweep_or_build(&mut self, cx: &Cx<'_>, is_blocked: bool) -> NextMaintenanceStep {
         let cursor = self.cursor.as_ref();
         let (from, bytes) = cursor.map_or((Bytes::new(), 0), |cursor| {
             (cursor.next_key.clone(), cursor.bytes)
         });
-        let meter = ProgressMeter::new(cx.now.mono, bytes, token_to_millionths(token_of(&from)));
+        let meter = ProgressMeter::new(
+            cx.now.mono,
+            bytes,
+            token_to_millionths(token_of_store_key(&from)),
+        );
         let is_next = |index: &&IndexInfo| match cursor {
             Some(cursor) => cursor.indexes.contains(&index.id),
             None => !self.is_built(index.id),
@@ -271,21 +283,21 @@ impl Indexes {
         let step = match builds.min_by_key(|build| bucket_has_lost_range(cx, build.bucket)) {
             _ if self.must_sweep => IndexTask::Sweep(Bytes::new()),
             Some(build) if is_blocked || bucket_has_lost_range(cx, build.bucket) => {
-                return MaintenanceStep::Wait(BACKOFF);
+                return NextMaintenanceStep::Wait(BLOCKED_MAINTENANCE_BACKOFF);
             }
             Some(build) => IndexTask::Scan(build, from),
-            None => return MaintenanceStep::Idle,
+            None => return NextMaintenanceStep::Idle,
         };
         self.step = Some(step);
         self.must_sweep = false;
-        MaintenanceStep::Write(vec![secondary_index::store_built_indexes(
+        NextMaintenanceStep::Write(vec![secondary_index::store_built_indexes(
             &self.built,
             cursor,
         )])
     }
 
     /// Marks a build's indexes as ready for queries, if the batch just stored was its last.
-    fn finish_build(&mut self, cx: &mut Cx<'_>) {
+    fn mark_built_if_last_batch(&mut self, cx: &mut Cx<'_>) {
         let Some(IndexTask::Finish(build)) = self
             .step
             .take_if(|step| matches!(step, IndexTask::Finish(_)))
@@ -300,7 +312,7 @@ impl Indexes {
         let bucket = cx.cluster.catalogue.name(build.bucket).unwrap_or_default();
         for index in build.indexes.iter() {
             self.built.insert(index.id);
-            cx.out.event(Event::IndexBuilt {
+            cx.out.emit_event(Event::IndexBuilt {
                 bucket: bucket.to_owned(),
                 index: index.name.clone(),
             });
@@ -313,36 +325,38 @@ impl Indexes {
         cx: &mut Cx<'_>,
         page: &[(Bytes, Bytes)],
         more: bool,
-    ) -> MaintenanceStep {
+    ) -> NextMaintenanceStep {
         let (writes, step) = match self.step.clone() {
-            Some(IndexTask::Scan(build, from)) => match self.index_records(cx, build, page, more) {
-                (_, IndexTask::Scan(_, next)) if next == from => {
-                    return MaintenanceStep::Wait(BACKOFF);
-                }
-                (mut writes, step) => {
-                    if let IndexTask::Scan(build, next) = &step {
-                        writes.push(secondary_index::store_built_indexes(
-                            &self.built,
-                            Some(&build.build_cursor_at(next)),
-                        ));
+            Some(IndexTask::Scan(build, from)) => {
+                match self.build_entries_for_records(cx, build, page, more) {
+                    (_, IndexTask::Scan(_, next)) if next == from => {
+                        return NextMaintenanceStep::Wait(BLOCKED_MAINTENANCE_BACKOFF);
                     }
-                    (writes, Some(step))
+                    (mut writes, step) => {
+                        if let IndexTask::Scan(build, next) = &step {
+                            writes.push(secondary_index::store_built_indexes(
+                                &self.built,
+                                Some(&build.build_cursor_at(next)),
+                            ));
+                        }
+                        (writes, Some(step))
+                    }
                 }
-            },
+            }
             Some(IndexTask::Sweep(_)) => {
                 let mut live = self.built.clone();
                 live.extend(self.cursor.iter().flat_map(|cursor| &cursor.indexes));
                 sweep_dropped_entries(&live, page)
             }
             // An index of the build was dropped meanwhile.
-            Some(IndexTask::Finish(_)) | None => return self.next_step(cx),
+            Some(IndexTask::Finish(_)) | None => return self.next_build_or_sweep_step(cx),
         };
         self.step = step;
-        MaintenanceStep::Write(writes)
+        NextMaintenanceStep::Write(writes)
     }
 
     /// Returns the entries of a page of records, and the next step.
-    fn index_records(
+    fn build_entries_for_records(
         &self,
         cx: &mut Cx<'_>,
         mut build: BuildJob,
@@ -364,10 +378,10 @@ impl Indexes {
             let is_shared = cx.cluster.is_owned_here(&key) && cx.cluster.owners(&key).len() > 1;
             if state.may_lack_writes() && is_shared {
                 // The index would lack the entries of versions lost to corruption. Wait for their recovery.
-                cx.submit_job_for(Caller::Nobody, &key, Job::ReadDurable);
+                cx.submit_replica_job_for(JobRequester::Nobody, &key, Job::ReadDurable);
                 return (writes, IndexTask::Scan(build, store_key.clone()));
             }
-            build.meter.advance(
+            build.meter.record_progress(
                 cx.now.mono,
                 value.len() as u64,
                 token_to_millionths(key.token),
@@ -377,7 +391,7 @@ impl Indexes {
             writes.extend(entries.into_iter().map(secondary_index::put_entry));
         }
         if let Some((last, _)) = page.last().filter(|_| more) {
-            return (writes, IndexTask::Scan(build, successor(last)));
+            return (writes, IndexTask::Scan(build, next_store_key(last)));
         }
         let new = build.indexes.iter().map(|index| index.id);
         writes.push(secondary_index::store_built_indexes(
@@ -414,7 +428,7 @@ fn sweep_dropped_entries(
         .collect();
     let next = page.last().map(|(last, _)| match live_id(last) {
         Some(id) => prefix_upper_bound(&id.to_be_bytes()),
-        None => successor(last),
+        None => next_store_key(last),
     });
     (writes, next.map(IndexTask::Sweep))
 }

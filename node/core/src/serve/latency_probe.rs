@@ -12,13 +12,13 @@ use crate::{
 /// Sends a read to a replica that has had no recent requests, only to measure its latency.
 pub(super) fn probe_slow_replica(cx: &mut Cx<'_>, record_key: &RecordKey, quorum: &Quorum) {
     let now = cx.now.mono;
-    let is_up = |node: &NodeId| *node != cx.cluster.me && cx.cluster.reaches(*node);
+    let is_up = |node: &NodeId| *node != cx.cluster.me && cx.cluster.can_reach(*node);
     let up: Nodes = quorum.voters().filter(is_up).collect();
-    let Some(node) = cx.latencies.due_for_probe(&up, now) else {
+    let Some(node) = cx.latencies.first_peer_due_for_probe(&up, now) else {
         return;
     };
     let rpc = cx.out.new_background_op_handle().first_rpc_id();
-    cx.latencies.record_probe(node, rpc, now);
+    cx.latencies.record_probe_sent(node, rpc, now);
     let fetch = Fetch {
         key: record_key.clone(),
         digest_threshold: Some(0),

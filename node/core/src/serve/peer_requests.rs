@@ -9,23 +9,30 @@ use quorate_wire::Limit;
 
 use crate::{
     effect::{
-        internal_message::{MissingDeltaBase, OperationNotice},
+        internal_message::{LocalResultNotice, MissingDeltaBase},
         observability_event::Event,
     },
     message::{Message, RpcId, TrafficClass, WriteAck, fetch_record::Fetch},
     model::gc_epoch::GcEpoch,
-    replica::{Caller, FetchOptions, Job, JobResult, LocalRecord, Merge, OpHandle, Rejection},
-    runtime::{context::Cx, operation_table::Operations, read_repair::RepairRecord},
+    replica::{
+        IncomingMerge, Job, JobRequester, JobResult, LocalRecord, OpHandle, ReadReplyOptions,
+        Rejection,
+    },
+    runtime::{context::Cx, operation_table::Operations, read_repair::MergedRecordForRepair},
     storage::{RecordKey, format},
 };
 
 /// Starts to read this node's record of a key for a coordinator on another node.
 pub(crate) fn on_fetch(cx: &mut Cx<'_>, from: NodeId, id: RpcId, request: &Fetch) {
-    let options = FetchOptions {
+    let options = ReadReplyOptions {
         digest_threshold: request.digest_threshold,
         cached_hash: request.cached_hash,
     };
-    cx.submit_job_for(Caller::PeerRead(from, id, options), &request.key, Job::Read);
+    cx.submit_replica_job_for(
+        JobRequester::PeerRead(from, id, options),
+        &request.key,
+        Job::Read,
+    );
 }
 
 /// Merges a record or a delta that another node has sent.
@@ -40,12 +47,12 @@ pub(crate) fn merge_from_peer(
     match format::decode_record_or_delta(key, &record) {
         Ok((decoded, base)) => {
             let job = Job::Merge(
-                Merge::from_peer_record(decoded, record, gc_epoch).with_delta_base(base),
+                IncomingMerge::from_peer_record(decoded, record, gc_epoch).with_delta_base(base),
             );
-            cx.submit_job_for(Caller::Peer(from, id), key, job);
+            cx.submit_replica_job_for(JobRequester::Peer(from, id), key, job);
         }
         Err(_) => {
-            cx.out.event(Event::CorruptMessage { from });
+            cx.out.emit_event(Event::CorruptMessage { from });
             let verdict = WriteAck::Failed("the record was corrupt on arrival".to_owned());
             cx.out.send(
                 from,
@@ -73,7 +80,7 @@ pub(crate) fn send_write_ack(
         JobResult::Stored { durable: true } => write_ack_message(id, WriteAck::Durable),
         JobResult::Stored { durable: false } => write_ack_message(id, WriteAck::Stored),
         JobResult::Rejected(Rejection::Limit(limit)) => {
-            cx.out.event(Event::Rejected { limit });
+            cx.out.emit_event(Event::Rejected { limit });
             write_ack_message(id, WriteAck::Overloaded(limit))
         }
         // The record was read before the latest tombstone GC. The sender must read it again.
@@ -87,7 +94,7 @@ pub(crate) fn send_write_ack(
         },
         JobResult::Rejected(rejection) => {
             if rejection == Rejection::EqualDotsDiffer {
-                cx.out.event(Event::EqualDotsDiffer {
+                cx.out.emit_event(Event::EqualDotsDiffer {
                     key: record_key.clone(),
                     from: node,
                 });
@@ -105,7 +112,7 @@ pub(crate) fn send_write_ack(
 /// Starts to read this node's latest record, for a replica that lacks the base of a delta. It must be the
 /// latest, because on a busy key the following deltas build on it.
 pub(crate) fn on_missing_delta_base(cx: &mut Cx<'_>, from: NodeId, id: RpcId, key: &RecordKey) {
-    cx.submit_job_for(Caller::LaggingPeer(from, id), key, Job::ReadLatest);
+    cx.submit_replica_job_for(JobRequester::LaggingPeer(from, id), key, Job::ReadLatest);
 }
 
 /// Sends the whole record to a replica that lacks the base of a delta. `done` is the read of that record.
@@ -133,20 +140,24 @@ pub(crate) fn send_whole_record(
     };
     let sender = OpHandle::from_rpc_id(id);
     if operations.contains(sender) {
-        operations.deliver_local_result(cx, sender, OperationNotice::MissingBase(missing));
+        operations.deliver_local_result(cx, sender, LocalResultNotice::MissingBase(missing));
     } else {
-        repair_lagging(cx, record_key, &missing);
+        repair_lagging_replica(cx, record_key, &missing);
     }
 }
 
 /// Sends the whole record as a read repair, because no write waits for this replica any more. The write has
 /// usually reached its quorum without it, but the replica must not stay behind.
-pub(crate) fn repair_lagging(cx: &mut Cx<'_>, record_key: &RecordKey, missing: &MissingDeltaBase) {
+pub(crate) fn repair_lagging_replica(
+    cx: &mut Cx<'_>,
+    record_key: &RecordKey,
+    missing: &MissingDeltaBase,
+) {
     let node = missing.replica;
     if let Some(latest) = &missing.latest
         && cx.cluster.is_owned_by(node, record_key)
     {
-        let record = RepairRecord {
+        let record = MergedRecordForRepair {
             record_key,
             merged: &latest.record.version_set,
             bytes: &latest.bytes,
@@ -154,7 +165,7 @@ pub(crate) fn repair_lagging(cx: &mut Cx<'_>, record_key: &RecordKey, missing: &
         };
         let rpc_timeout = cx.rpc_timeout(node);
         cx.repairs
-            .start(cx.cluster, cx.out, node, record, None, rpc_timeout);
+            .start_replica_repair(cx.cluster, cx.out, node, record, None, rpc_timeout);
     }
 }
 
@@ -163,7 +174,7 @@ pub(crate) fn respond_to_fetch(
     cx: &mut Cx<'_>,
     node: NodeId,
     id: RpcId,
-    options: FetchOptions,
+    options: ReadReplyOptions,
     record_key: &RecordKey,
     done: JobResult,
 ) {
@@ -174,7 +185,7 @@ pub(crate) fn respond_to_fetch(
                 .build_read_reply(id, record_key, &state, options, accepted)
         }
         JobResult::Rejected(Rejection::Limit(limit)) => {
-            cx.out.event(Event::Rejected { limit });
+            cx.out.emit_event(Event::Rejected { limit });
             write_ack_message(id, WriteAck::Overloaded(limit))
         }
         JobResult::Rejected(_)

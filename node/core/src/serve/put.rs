@@ -29,11 +29,11 @@ use quorate_ring::NodeId;
 use quorate_wire::{ErrorBody, Response};
 
 use self::{
-    apply_locally::LocalWrite,
+    apply_locally::LocalApplyPhase,
     coordinator_state::{NextStep, PreReadResult},
     forward::ForwardOp,
-    pre_read_phase::Preparation,
-    replicate::{Replication, Routes},
+    pre_read_phase::PreReadOrLeaseWait,
+    replicate::{RecordSender, ReplicationPhase},
     response::AppliedWrite,
 };
 pub(crate) use self::{
@@ -41,11 +41,11 @@ pub(crate) use self::{
     pre_read::READ_AGE_MAX,
 };
 use crate::{
-    effect::{internal_message::OperationNotice, observability_event::Event},
+    effect::{internal_message::LocalResultNotice, observability_event::Event},
     replica::{Job, JobResult, LocalRecord, Rejection},
     runtime::{
         context::{Cx, Origin},
-        operation_table::{Flow, GcEpochSlots, Input, Operation, OperationFlags, Operations},
+        operation_table::{Flow, HeldGcEpochSlots, Input, Operation, OperationFlags, Operations},
     },
 };
 
@@ -62,30 +62,37 @@ pub(crate) struct WriteOp {
     reason = "every successful write reaches the largest phase"
 )]
 enum WritePhase {
-    Preparing(Preparation),
-    Applying(LocalWrite),
-    Replicating(Replication, AppliedWrite),
+    Preparing(PreReadOrLeaseWait),
+    Applying(LocalApplyPhase),
+    Replicating(ReplicationPhase, AppliedWrite),
 }
 
 /// Starts a write that `begin_write` has validated. Its further inputs arrive in [`WriteOp::step`].
 pub(crate) fn start(cx: &mut Cx<'_>, mut coordinator: Coordinator) -> Result<WriteOp, ErrorBody> {
-    let phase = prepare(cx, &mut coordinator)?;
+    let phase = pre_read_if_needed(cx, &mut coordinator)?;
     Ok(WriteOp { coordinator, phase })
 }
 
 /// Phase 1: reads the key from a quorum, if the write needs that.
-fn prepare(cx: &mut Cx<'_>, coordinator: &mut Coordinator) -> Result<WritePhase, ErrorBody> {
-    Ok(match Preparation::start_read(cx, coordinator)? {
+fn pre_read_if_needed(
+    cx: &mut Cx<'_>,
+    coordinator: &mut Coordinator,
+) -> Result<WritePhase, ErrorBody> {
+    Ok(match PreReadOrLeaseWait::start_read(cx, coordinator)? {
         Some(reading) => WritePhase::Preparing(reading),
-        None => apply(cx, coordinator, PreReadResult::NO_PRE_READ),
+        None => apply_on_local_replica(cx, coordinator, PreReadResult::NO_PRE_READ),
     })
 }
 
-/// Phase 2: asks the local replica to create the new version. The result arrives in `on_applied`.
-fn apply(cx: &mut Cx<'_>, coordinator: &Coordinator, read: PreReadResult) -> WritePhase {
-    match LocalWrite::start(cx, coordinator, read) {
+/// Phase 2: asks the local replica to create the new version. The result arrives in `on_applied_locally`.
+fn apply_on_local_replica(
+    cx: &mut Cx<'_>,
+    coordinator: &Coordinator,
+    read: PreReadResult,
+) -> WritePhase {
+    match LocalApplyPhase::submit_write_job(cx, coordinator, read) {
         Some(local) => WritePhase::Applying(local),
-        None => WritePhase::Preparing(Preparation::await_timestamp_lease(cx)),
+        None => WritePhase::Preparing(PreReadOrLeaseWait::await_timestamp_lease(cx)),
     }
 }
 
@@ -98,9 +105,9 @@ fn replicate(
 ) -> WritePhase {
     let write = &coordinator.write;
     let record = applied.stored.bytes.clone();
-    let routes = Routes::new(cx, coordinator.first_rpc, write.record_key.clone(), record);
+    let routes = RecordSender::new(cx, coordinator.first_rpc, write.record_key.clone(), record);
     let quorum = coordinator.quorum.clone();
-    let mut replication = Replication::new(routes, quorum, write.sloppy, coordinator.deadline);
+    let mut replication = ReplicationPhase::new(routes, quorum, write.sloppy, coordinator.deadline);
     if let Some(owner) = coordinator.fallback_for {
         replication.assign_fallback(cx.cluster.me, owner);
     }
@@ -112,9 +119,9 @@ impl WriteOp {
     /// Ends the write successfully, once W nodes have acknowledged it.
     fn reply_if_quorum_met(&mut self, cx: &mut Cx<'_>) -> Flow {
         if let WritePhase::Replicating(replication, applied) = &mut self.phase
-            && replication.check_complete(cx)
+            && replication.check_ready_to_acknowledge(cx)
         {
-            let reply = applied.acknowledge(cx, &self.coordinator, replication.acks());
+            let reply = applied.acknowledge_to_client(cx, &self.coordinator, replication.acks());
             cx.reply(self.coordinator.origin, Response::Written(reply));
             return Flow::Finished;
         }
@@ -122,17 +129,17 @@ impl WriteOp {
     }
 
     /// Passes the result of a read or of a local job to the current phase.
-    fn on_local_result(&mut self, cx: &mut Cx<'_>, notice: OperationNotice) -> Flow {
+    fn on_local_result(&mut self, cx: &mut Cx<'_>, notice: LocalResultNotice) -> Flow {
         let coordinator = &mut self.coordinator;
         match (&mut self.phase, notice) {
-            (WritePhase::Preparing(preparation), OperationNotice::Read(outcome)) => {
-                let next = preparation.on_read(cx, coordinator, outcome);
+            (WritePhase::Preparing(preparation), LocalResultNotice::Read(outcome)) => {
+                let next = preparation.on_pre_read_result(cx, coordinator, outcome);
                 return self.run_next_step(cx, next);
             }
-            (WritePhase::Applying(_), OperationNotice::JobDone(done)) => {
-                return self.on_applied(cx, done);
+            (WritePhase::Applying(_), LocalResultNotice::JobDone(done)) => {
+                return self.on_applied_locally(cx, done);
             }
-            (WritePhase::Replicating(replication, applied), OperationNotice::JobDone(done)) => {
+            (WritePhase::Replicating(replication, applied), LocalResultNotice::JobDone(done)) => {
                 match done {
                     JobResult::Stored { .. } if coordinator.has_obsolete_hint() => {}
                     JobResult::Stored { durable } => {
@@ -141,7 +148,7 @@ impl WriteOp {
                     }
                     // The local disk has rejected the record, but W other nodes may still store it.
                     JobResult::Rejected(Rejection::Limit(limit)) => {
-                        cx.out.event(Event::Rejected { limit });
+                        cx.out.emit_event(Event::Rejected { limit });
                     }
                     JobResult::Read(LocalRecord::Present(latest))
                         if applied.is_included_in_record(&latest) =>
@@ -159,7 +166,7 @@ impl WriteOp {
             }
             (
                 WritePhase::Replicating(replication, applied),
-                OperationNotice::MissingBase(missing),
+                LocalResultNotice::MissingBase(missing),
             ) => {
                 let newer = missing
                     .latest
@@ -173,7 +180,7 @@ impl WriteOp {
     }
 
     /// Starts replication if the local replica has created the version.
-    fn on_applied(&mut self, cx: &mut Cx<'_>, done: JobResult) -> Flow {
+    fn on_applied_locally(&mut self, cx: &mut Cx<'_>, done: JobResult) -> Flow {
         if let JobResult::Coordinated {
             dot,
             rule,
@@ -201,12 +208,12 @@ impl WriteOp {
             NextStep::Wait => {}
             NextStep::Read => {
                 coordinator.needs_read = true;
-                match prepare(cx, coordinator) {
+                match pre_read_if_needed(cx, coordinator) {
                     Ok(phase) => self.phase = phase,
                     Err(error) => return cx.fail_with(coordinator.origin, error),
                 }
             }
-            NextStep::Apply(read) => self.phase = apply(cx, coordinator, read),
+            NextStep::Apply(read) => self.phase = apply_on_local_replica(cx, coordinator, read),
             NextStep::Forward(request, to) => {
                 let (origin, deadline) = (coordinator.origin, coordinator.deadline);
                 return ForwardOp::finish_and_forward(cx, origin, *request, to, deadline);
@@ -227,7 +234,7 @@ impl WriteOp {
             WritePhase::Preparing(preparation) => preparation.on_timeout(cx, &mut self.coordinator),
             WritePhase::Applying(local) => local.on_timeout(cx, &mut self.coordinator),
             WritePhase::Replicating(replication, _) => {
-                replication.resend_due(cx);
+                replication.resend_overdue_copies(cx);
                 replication.replace_unresponsive_nodes(cx);
                 return self.reply_if_quorum_met(cx);
             }
@@ -238,15 +245,15 @@ impl WriteOp {
     fn fail_at_deadline(&self, cx: &mut Cx<'_>) -> Flow {
         let coordinator = &self.coordinator;
         let error = match &self.phase {
-            WritePhase::Preparing(Preparation::Reading { .. }) => {
+            WritePhase::Preparing(PreReadOrLeaseWait::Reading { .. }) => {
                 errors::pre_read_timeout_error(coordinator)
             }
             WritePhase::Replicating(replication, applied) => {
                 applied.record_unknown_outcome(cx);
-                errors::unknown_outcome(cx, coordinator, Some(replication))
+                errors::unknown_outcome_error(cx, coordinator, Some(replication))
             }
             WritePhase::Applying(_) if !self.try_cancel(cx) => {
-                errors::unknown_outcome(cx, coordinator, None)
+                errors::unknown_outcome_error(cx, coordinator, None)
             }
             WritePhase::Preparing(_) | WritePhase::Applying(_) => {
                 errors::local_disk_timeout_error(coordinator)
@@ -295,11 +302,11 @@ impl Operation for WriteOp {
             Input::Timeout => self.on_timeout(cx),
             Input::ConfigChanged => self.on_config_changed(cx),
             Input::Cancel if self.try_cancel(cx) => {
-                cx.fail_with(coordinator.origin, errors::cancelled())
+                cx.fail_with(coordinator.origin, errors::write_cancelled_error())
             }
             // Replicas reject a record that was read before tombstone GC, so read it again.
             Input::GcEpochRaised if matches!(self.phase, WritePhase::Replicating(..)) => {
-                cx.submit_job(
+                cx.submit_replica_job(
                     coordinator.handle,
                     coordinator.local_copy_location(),
                     Job::ReadLatest,
@@ -322,7 +329,7 @@ impl Operation for WriteOp {
 
     fn operation_flags(&self) -> OperationFlags {
         OperationFlags {
-            gc_slots: GcEpochSlots::for_token(self.coordinator.write.record_key.token),
+            gc_slots: HeldGcEpochSlots::gc_slot_of_token(self.coordinator.write.record_key.token),
             is_forwarded: matches!(self.coordinator.origin, Origin::Peer { .. }),
             counts_local_acks: true,
             ..OperationFlags::cancellable_by(self.coordinator.origin)

@@ -53,13 +53,13 @@ pub(crate) fn paxos_quorum(cx: &Cx<'_>, record_key: &RecordKey) -> Quorum {
     cx.cluster.joint_quorum(
         record_key,
         Threshold::Majority,
-        QuorumSiteScope::local(cx.cluster.me),
+        QuorumSiteScope::entry_node_site_only(cx.cluster.me),
     )
 }
 
 /// Returns the resend timer for a Paxos request to these acceptors.
 fn resend_timer(cx: &Cx<'_>, acceptors: impl Iterator<Item = NodeId>) -> ResendTimer {
-    let reached = acceptors.filter(|node| cx.cluster.reaches(*node));
+    let reached = acceptors.filter(|node| cx.cluster.can_reach(*node));
     let slowest = reached.map(|node| cx.rpc_timeout(node)).max();
     ResendTimer::new(slowest.unwrap_or(cx.limits.replica_timeout_max) * 2)
 }
@@ -67,14 +67,14 @@ fn resend_timer(cx: &Cx<'_>, acceptors: impl Iterator<Item = NodeId>) -> ResendT
 /// Fails if this node cannot reach a Paxos quorum of the key's owners.
 fn check_quorum_reachable(cx: &Cx<'_>, record_key: &RecordKey) -> Result<(), ErrorBody> {
     let quorum = paxos_quorum(cx, record_key);
-    let Some(short) = quorum.shortfall(|node| cx.cluster.reaches(node), SloppyFallbacks::NONE)
+    let Some(short) = quorum.shortfall(|node| cx.cluster.can_reach(node), SloppyFallbacks::NONE)
     else {
         return Ok(());
     };
     let (up, down): (Vec<NodeId>, Vec<NodeId>) = short
         .owners
         .iter()
-        .partition(|node| cx.cluster.reaches(**node));
+        .partition(|node| cx.cluster.can_reach(**node));
     let count = short.owners.len();
     let key = &record_key;
     let message = format!(
@@ -86,7 +86,7 @@ fn check_quorum_reachable(cx: &Cx<'_>, record_key: &RecordKey) -> Result<(), Err
     );
     Err(ErrorBody::new(ErrorCode::Unavailable, message)
         .not_applied()
-        .with_advice(cx.cluster.unreachable_advice()))
+        .with_advice(cx.cluster.advice_for_unreachable_nodes()))
 }
 
 /// Returns an internal write request, without a client, that makes an owner propose the state of a
@@ -111,12 +111,12 @@ fn reproposal_request(
     ClientWrite { principal, request }
 }
 
-fn report_paxos_step(cx: &mut Cx<'_>, step: PaxosStep) {
-    cx.out.event(Event::Paxos { step });
+fn emit_paxos_step_event(cx: &mut Cx<'_>, step: PaxosStep) {
+    cx.out.emit_event(Event::Paxos { step });
 }
 
 /// Returns the signed causal context for a client, which holds a strong key's version number.
-fn sign_context(cx: &Cx<'_>, key: &RecordKey, version: u64) -> Bytes {
+fn sign_causal_context(cx: &Cx<'_>, key: &RecordKey, version: u64) -> Bytes {
     let context = Context::default().with_timestamp(Some(HlcTimestamp::new(version)));
     let cluster = &cx.cluster;
     cluster
@@ -143,7 +143,7 @@ pub(crate) fn to_get_reply(
         siblings: live
             .map(|(dot, sibling)| to_client_version(dot, sibling, true))
             .collect(),
-        context: Some(sign_context(cx, key, number)),
+        context: Some(sign_causal_context(cx, key, number)),
         contacted: count(contacted),
         responded: count(responded),
         fallbacks: 0,

@@ -34,14 +34,14 @@ use crate::{
         gc_epoch::GcEpoch,
         versions::tests::fixtures::{dot_allocator, put},
     },
-    node::fixture::{Fixture, node_id, record, record_key, stable_config},
+    node::fixture::{Fixture, encoded_record, node_id, record_key, stable_config},
     storage::{Table, gc_epochs::slot_of_token},
 };
 
 /// Takes the `Fetch` requests that the node has sent, except those that only measure the latency of
 /// a replica.
 fn take_fetches(fixture: &mut Fixture) -> Vec<(NodeId, RpcId)> {
-    fixture.take_sent(|message| match message {
+    fixture.take_sent_messages(|message| match message {
         Message::Fetch {
             id,
             request: Fetch {
@@ -57,7 +57,7 @@ fn take_fetches(fixture: &mut Fixture) -> Vec<(NodeId, RpcId)> {
 fn respond_to_fetches(fixture: &mut Fixture) -> usize {
     let mut gets = BTreeSet::new();
     loop {
-        let fetches = fixture.take_sent(|message| match message {
+        let fetches = fixture.take_sent_messages(|message| match message {
             Message::Fetch { id, request, .. } if request.digest_threshold != Some(0) => {
                 Some((*id, request.key.store_key()))
             }
@@ -82,7 +82,7 @@ fn respond_to_fetches(fixture: &mut Fixture) -> usize {
 
 /// Takes the writes that the node has forwarded.
 fn take_forwards(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, WriteRequest))> {
-    fixture.take_sent(|message| match message {
+    fixture.take_sent_messages(|message| match message {
         Message::Forward(ForwardRequest { id, write, .. }) => Some((*id, write.clone())),
         _ => None,
     })
@@ -90,7 +90,7 @@ fn take_forwards(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, WriteRequest))> 
 
 /// Takes the hints that the node has sent, each with the replica that it is for.
 fn take_hints(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, NodeId))> {
-    fixture.take_sent(|message| match message {
+    fixture.take_sent_messages(|message| match message {
         Message::Hint {
             id,
             body: HintMessage::Store { owner, .. },
@@ -157,7 +157,7 @@ fn put_succeeds_after_w_durable_acks() {
     let key = fixture.key_by_ownership(true);
     fixture.hold_disk_completions();
     let put = fixture.put(&key, |write| write.w = Some(2));
-    let copies = fixture.take_replicates();
+    let copies = fixture.take_replicate_messages();
     assert_eq!(
         copies.len(),
         2,
@@ -175,7 +175,7 @@ fn replica_rejection_does_not_count_towards_w() {
     let mut fixture = Fixture::new(3);
     let key = fixture.key_by_ownership(true);
     let put = fixture.put(&key, |write| write.w = Some(2));
-    let copies = fixture.take_replicates();
+    let copies = fixture.take_replicate_messages();
     let (from, id) = copies[0];
     let verdict = WriteAck::Overloaded(Limit::StoreQueueBytes);
     fixture.receive_from(from, Message::Replicated { id, verdict });
@@ -190,7 +190,7 @@ fn write_quorum_error_gives_reason_per_replica() {
     let put = fixture.put(&fixture.key_by_ownership(true), |write| {
         write.timeout_ms = 1_000
     });
-    let (from, id) = fixture.take_replicates()[0];
+    let (from, id) = fixture.take_replicate_messages()[0];
     let verdict = WriteAck::Overloaded(Limit::DiskFull);
     fixture.receive_from(from, Message::Replicated { id, verdict });
     fixture.advance_ms(1_500);
@@ -210,7 +210,7 @@ fn fallback_stores_hint_for_unresponsive_replica() {
     let mut fixture = Fixture::new(5);
     let key = fixture.key_by_ownership(true);
     let put = fixture.put(&key, |write| write.w = Some(3));
-    let copies = fixture.take_replicates();
+    let copies = fixture.take_replicate_messages();
     fixture.ack_durable(copies[0].0, copies[0].1);
     fixture.advance_ms(2_000);
     let (fallback, (id, owner)) = take_hints(&mut fixture)[0];
@@ -280,9 +280,10 @@ fn strict_write_uses_no_fallbacks() {
         write.w = Some(3);
         write.sloppy = Some(false);
     });
-    fixture.take_replicates();
+    fixture.take_replicate_messages();
     fixture.advance_ms(6_000);
-    let hints = fixture.take_sent(|message| matches!(message, Message::Hint { .. }).then_some(()));
+    let hints =
+        fixture.take_sent_messages(|message| matches!(message, Message::Hint { .. }).then_some(()));
     assert!(hints.is_empty());
     assert_eq!(
         fixture.error_code(put),
@@ -315,7 +316,7 @@ fn forwarded_write_tries_next_replica_after_timeout() {
 fn write_to_corrupt_record_is_forwarded() {
     let mut fixture = Fixture::new(3);
     let key = fixture.key_by_ownership(true);
-    fixture.store_raw(&key, Bytes::from_static(b"rotten"));
+    fixture.store_raw_record(&key, Bytes::from_static(b"rotten"));
     let put = fixture.put(&key, |write| write.w = Some(1));
     assert!(
         take_forwards(&mut fixture).is_empty(),
@@ -328,7 +329,7 @@ fn write_to_corrupt_record_is_forwarded() {
     let response = Response::Written(quorate_wire::WriteReply::default());
     fixture.receive_from(*to, Message::Forwarded { id: *id, response });
     fixture.expect_written(put);
-    assert!(fixture.take_replicates().is_empty());
+    assert!(fixture.take_replicate_messages().is_empty());
 }
 
 #[test]
@@ -351,7 +352,7 @@ fn get_reports_replica_count_only_above_default() {
             ..Default::default()
         }));
         respond_to_fetches(&mut fixture);
-        assert_eq!(fixture.expect_read(get).replicas, reported);
+        assert_eq!(fixture.expect_get_reply(get).replicas, reported);
     }
 }
 
@@ -361,7 +362,7 @@ fn get_contacts_only_r_replicas() {
     let key = fixture.key_by_ownership(true);
     let alone = fixture.get(&key, 1);
     assert!(
-        fixture.expect_read(alone).siblings.is_empty(),
+        fixture.expect_get_reply(alone).siblings.is_empty(),
         "this node is enough"
     );
     take_fetches(&mut fixture);
@@ -377,7 +378,7 @@ fn majority_read_repairs_before_responding() {
     let key = fixture.key_by_ownership(true);
     let get = fixture.get(&key, 2);
     let (from, id) = take_fetches(&mut fixture)[0];
-    let state = ReplicaKeyState::Present(fixture.peer_record(&key, "newer"));
+    let state = ReplicaKeyState::Present(fixture.record_written_by_peer(&key, "newer"));
     fixture.hold_disk_completions();
     fixture.receive_from(from, fetch_reply(id, state));
     assert!(
@@ -386,7 +387,7 @@ fn majority_read_repairs_before_responding() {
     );
     fixture.release_disk_completions();
     assert_eq!(
-        fixture.expect_read(get).siblings[0].value.as_deref(),
+        fixture.expect_get_reply(get).siblings[0].value.as_deref(),
         Some(&b"newer"[..])
     );
 }
@@ -402,7 +403,7 @@ fn restarted_read_ignores_outdated_local_repair() {
     let first = put(None, &mut dot_allocator(9), 1, &[], Some("first"));
     let second = put(Some(&first), &mut dot_allocator(8), 2, &[], Some("second"));
     let record_key = fixture.record_key(&key);
-    let state = |version_set| ReplicaKeyState::Present(record(&record_key, version_set));
+    let state = |version_set| ReplicaKeyState::Present(encoded_record(&record_key, version_set));
     fixture.receive_from(from, fetch_reply(id, state(first)));
     fixture.release_one_completion(); // The new ring: the read begins again.
     let (from, id) = take_fetches(&mut fixture)[0];
@@ -410,7 +411,7 @@ fn restarted_read_ignores_outdated_local_repair() {
     fixture.release_one_completion(); // The first repair.
     assert!(fixture.reply_for(get).is_none());
     fixture.release_disk_completions();
-    assert_eq!(fixture.expect_read(get).siblings.len(), 2);
+    assert_eq!(fixture.expect_get_reply(get).siblings.len(), 2);
 }
 
 #[test]
@@ -525,7 +526,7 @@ fn invalid_requests_are_rejected_before_replication() {
     assert_eq!(fixture.error_code(forged), "bad_context");
     let nowhere = fixture.put("k", |write| write.bucket = "nowhere".to_owned());
     assert_eq!(fixture.error_code(nowhere), "unknown_bucket");
-    assert!(fixture.take_replicates().is_empty());
+    assert!(fixture.take_replicate_messages().is_empty());
 }
 
 #[test]
@@ -541,7 +542,7 @@ fn background_reads_get_full_share_until_foreground_load() {
             timeout_ms: 1_000,
             ..GetRequest::default()
         }));
-        fixture.expect_read(get).background_share
+        fixture.expect_get_reply(get).background_share
     };
     assert_eq!([true; 5].map(&mut share), [Some(1_000); 5]);
     assert_eq!([false; 5].map(&mut share), [None; 5]);

@@ -10,7 +10,7 @@ mod restore;
 use bytes::Bytes;
 use quorate_wire::{
     BucketInfo, Condition, ContentType, ErrorBody, ErrorCode, GetRequest, Sites, UpdateKind,
-    WriteBasis, WriteGuard, WriteRequest, record_name::SORT_BYTES_MAX,
+    WriteBasis, WriteGuard, WriteRequest, record_name::SORT_KEY_BYTES_MAX,
     request::SESSION_CONTEXTS_MAX,
 };
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
@@ -18,7 +18,7 @@ use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 use super::KEY_BYTES_MAX;
 use crate::{
     cluster::{
-        buckets::{Bucket, check_quorum},
+        buckets::{Bucket, check_quorum_in_range},
         key_owners::QuorumSiteScope,
     },
     message::Principal,
@@ -31,7 +31,7 @@ use crate::{
         },
     },
     runtime::context::Cx,
-    serve::put::timestamp_and_expiry::WriteTiming,
+    serve::put::timestamp_and_expiry::WriteTimestamps,
     storage::{BucketId, RecordKey},
 };
 
@@ -68,7 +68,7 @@ pub(crate) struct EventualWrite {
     pub(crate) content_type: Option<ContentType>,
     pub(crate) effect: WriteEffect,
     pub(crate) precondition: Precondition,
-    pub(crate) timing: WriteTiming,
+    pub(crate) timing: WriteTimestamps,
     /// W and PW.
     pub(crate) threshold: Threshold,
     /// W when the write began.
@@ -96,7 +96,7 @@ struct CommonWriteFields {
     record_key: RecordKey,
     op: OpId,
     context: Context,
-    timing: WriteTiming,
+    timing: WriteTimestamps,
     guard: Option<WriteGuard>,
 }
 
@@ -108,7 +108,7 @@ pub(crate) fn validate(
     request: &mut WriteRequest,
     source: WriteSource,
 ) -> Result<ValidWrite, ErrorBody> {
-    restore::check_request(cx, request, source)?;
+    restore::check_restore_authorization(cx, request, source)?;
     match (source, &request.value) {
         (WriteSource::Put, None) => return Err(invalid_argument_error("a put needs a value")),
         (WriteSource::Delete, Some(_)) => {
@@ -116,7 +116,8 @@ pub(crate) fn validate(
         }
         _ => {}
     }
-    let (bucket, record_key) = resolve_key(cx, &request.bucket, &request.key, &request.sort)?;
+    let (bucket, record_key) =
+        resolve_bucket_and_key(cx, &request.bucket, &request.key, &request.sort)?;
     if cx
         .cluster
         .catalogue
@@ -183,7 +184,7 @@ pub(crate) fn validate(
         id: u128::from_be_bytes(id),
     };
     let is_forwarded = matches!(source, WriteSource::Forwarded { .. });
-    let timing = WriteTiming::from_request(cx, &bucket, request, op.id, is_forwarded)?;
+    let timing = WriteTimestamps::from_request(cx, &bucket, request, op.id, is_forwarded)?;
     timing.set_first_attempt_time(cx, request);
     let parts = CommonWriteFields {
         bucket,
@@ -194,7 +195,7 @@ pub(crate) fn validate(
         guard,
     };
     if request.restore.is_some() {
-        return restore::validate(parts, request, source);
+        return restore::to_validated_write(parts, request, source);
     }
     match parts.bucket.mode_rules().protocol {
         ReplicationProtocol::Eventual(effect_of) => {
@@ -259,7 +260,7 @@ fn wrong_bucket_generation_error(
 }
 
 /// Fails if the bucket generation being read has been dropped, so that the result may be incomplete.
-pub(crate) fn check_not_dropped(cx: &Cx<'_>, bucket: BucketId) -> Result<(), ErrorBody> {
+pub(crate) fn check_bucket_not_dropped(cx: &Cx<'_>, bucket: BucketId) -> Result<(), ErrorBody> {
     if cx.cluster.catalogue.is_dropped(bucket) {
         let message = "the bucket was dropped or replaced during the read; try again";
         return Err(ErrorBody::new(ErrorCode::Unavailable, message));
@@ -275,7 +276,7 @@ fn validate_eventual(
     let info = &parts.bucket.info;
     let rules = parts.bucket.mode_rules();
     if request.if_version.is_some() {
-        return Err(mode::bucket_error(
+        return Err(mode::invalid_for_bucket_error(
             info,
             "is not strong, so it has no version numbers and does not support if_version",
         ));
@@ -284,7 +285,7 @@ fn validate_eventual(
     if is_blind && !rules.supports_blind_deletes {
         let why = "deletes only versions that were read, so a blind delete would remove nothing: omit \
              blind";
-        return Err(mode::bucket_error(info, why));
+        return Err(mode::invalid_for_bucket_error(info, why));
     }
     let size = request.value.as_ref().map_or(0, Bytes::len);
     if size > info.value_bytes_max as usize && request.restore.is_none() {
@@ -296,8 +297,8 @@ fn validate_eventual(
     let effect = effect_of(info, request)?;
     let w = request.w.unwrap_or(info.w);
     let pw = request.pw.unwrap_or(info.pw);
-    check_quorum("w", w, 1, info.n)?;
-    check_quorum("pw", pw, 0, info.n)?;
+    check_quorum_in_range("w", w, 1, info.n)?;
+    check_quorum_in_range("pw", pw, 0, info.n)?;
     let timing = parts.timing;
     // All nodes to which the write is forwarded must give it the same expiry.
     if rules.ttl_start == TtlStart::FirstAttempt {
@@ -306,7 +307,7 @@ fn validate_eventual(
     Ok(EventualWrite {
         // Leave the write's condition out of the hash. In eventually consistent buckets it is only
         // advisory, so a retry that drops or adds it is still the same request.
-        request_hash: request_hash(request, Condition::None),
+        request_hash: retry_detection_hash(request, Condition::None),
         value: request.value.clone(),
         content_type: request.content_type.clone(),
         precondition: match request.condition {
@@ -354,7 +355,7 @@ fn validate_strong(
     let timing = parts.timing;
     let command = apply::StrongCommand {
         op: parts.op,
-        request_hash: request_hash(request, request.condition),
+        request_hash: retry_detection_hash(request, request.condition),
         keeps_expiry: strong::keeps_expiry(request),
         update,
         content_type: request.content_type.clone(),
@@ -378,7 +379,7 @@ fn validate_strong(
 }
 
 /// Returns a nonzero hash that distinguishes a retry from a different request with the same operation id.
-fn request_hash(request: &WriteRequest, condition: Condition) -> u64 {
+fn retry_detection_hash(request: &WriteRequest, condition: Condition) -> u64 {
     let mut hash = Xxh3::new();
     let value = request.value.as_deref();
     hash.update(&[
@@ -400,7 +401,7 @@ fn request_hash(request: &WriteRequest, condition: Condition) -> u64 {
 }
 
 /// Validates the key of a request, and returns its bucket and its record key.
-pub(crate) fn resolve_key(
+pub(crate) fn resolve_bucket_and_key(
     cx: &Cx<'_>,
     bucket: &str,
     key: &Bytes,
@@ -422,10 +423,10 @@ pub(crate) fn resolve_key(
 }
 
 pub(crate) fn check_sort_key(sort: &[u8]) -> Result<(), ErrorBody> {
-    if sort.len() > SORT_BYTES_MAX {
+    if sort.len() > SORT_KEY_BYTES_MAX {
         let length = sort.len();
         return Err(invalid_argument_error(format!(
-            "a sort key must be at most {SORT_BYTES_MAX} bytes long, not {length}"
+            "a sort key must be at most {SORT_KEY_BYTES_MAX} bytes long, not {length}"
         )));
     }
     Ok(())
@@ -442,7 +443,7 @@ pub(crate) fn unsorted_bucket_error(bucket: &Bucket) -> ErrorBody {
 
 /// Verifies the signed causal contexts in a get. Returns the version vector of all versions that the client's
 /// session has seen.
-pub(crate) fn session_vector(
+pub(crate) fn session_version_vector(
     cx: &Cx<'_>,
     record_key: &RecordKey,
     get: &GetRequest,

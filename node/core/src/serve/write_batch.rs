@@ -21,10 +21,10 @@ use quorate_wire::{
     WriteRequest,
 };
 
-use self::absence_check::AbsenceCheck;
+use self::absence_check::LocalAbsenceScan;
 use crate::{
     cluster::key_owners::QuorumSiteScope,
-    effect::{internal_message::OperationNotice, observability_event::Event},
+    effect::{internal_message::LocalResultNotice, observability_event::Event},
     message::{
         Principal, WriteAck,
         fetch_record::FindAbsentKeys,
@@ -33,9 +33,9 @@ use crate::{
     model::{
         gc_epoch::GcEpoch,
         quorum::{Nodes, Quorum, Threshold},
-        versions::{Dot, VersionSet, counter::AckState},
+        versions::{Dot, VersionSet, counter::IncrementAckState},
     },
-    replica::{Caller, Job, JobResult, OpHandle},
+    replica::{Job, JobRequester, JobResult, OpHandle},
     runtime::{
         context::{Cx, Origin},
         operation_table::{Flow, Input, Operation, OperationFlags, Operations, Reply},
@@ -90,8 +90,12 @@ impl BatchEntry {
             return None;
         };
         let (cluster, key) = (cx.cluster, &write.record_key);
-        let quorum = cluster.joint_quorum(key, write.threshold, QuorumSiteScope::local(cluster.me));
-        let reaches = |node| cluster.reaches(node);
+        let quorum = cluster.joint_quorum(
+            key,
+            write.threshold,
+            QuorumSiteScope::entry_node_site_only(cluster.me),
+        );
+        let reaches = |node| cluster.can_reach(node);
         let needs_hint = write.sloppy
             && !quorum.voters().all(reaches)
             && !cluster.reachable_fallbacks(key, quorum.owners()).is_empty();
@@ -139,7 +143,7 @@ impl BatchEntry {
 #[derive(Debug)]
 enum BatchPhase {
     /// The replicas check that the keys are absent. Their responses expire at this instant.
-    CheckingAbsence(AbsenceCheck, Instant),
+    CheckingAbsence(LocalAbsenceScan, Instant),
     /// The local replica has yet to create or reject this many versions.
     CreatingVersions(usize),
     Replicating,
@@ -187,7 +191,8 @@ pub(super) fn begin(
     let keys = entries.iter().map(|entry| entry.write.record_key.clone());
     // Limit concurrent batches: each counts as one request, but costs a scan and many writes.
     let has_capacity = operations.handles_of_type::<WriteBatchOp>().len() < cx.limits.scans_max;
-    let lookup = has_capacity.then(|| AbsenceCheck::start(cx, handle, keys.collect()));
+    let lookup =
+        has_capacity.then(|| LocalAbsenceScan::start_local_scan(cx, handle, keys.collect()));
     let Some(lookup) = lookup.flatten() else {
         let outcomes = vec![BatchWriteOutcome::Skipped; count];
         cx.reply(
@@ -230,7 +235,7 @@ pub(super) fn begin(
 pub(crate) fn abandon_all(cx: &mut Cx<'_>, operations: &mut Operations) {
     for handle in operations.handles_of_type::<WriteBatchOp>() {
         if let Some(batch) = operations.get::<WriteBatchOp>(handle) {
-            let flow = batch.abandon(cx);
+            let flow = batch.finish_without_acks(cx);
             operations.reschedule_or_remove(handle, flow);
         }
     }
@@ -253,14 +258,14 @@ fn entries_by_node(entries: &[BatchEntry]) -> LiteMap<NodeId, Vec<usize>> {
 impl WriteBatchOp {
     fn on_reply(&mut self, cx: &mut Cx<'_>, reply: Reply) {
         if matches!(self.phase, BatchPhase::CheckingAbsence(..)) {
-            if let Some((node, absent)) = self.lookups.accept_reply(cx, reply) {
+            if let Some((node, absent)) = self.lookups.unpack_awaited_reply(cx, reply) {
                 self.lookups.record_response(node, ());
                 for (index, is_absent) in self.entries_by_node[&node].iter().zip(absent) {
                     self.entries[*index].is_skipped |= !is_absent;
                     self.entries[*index].acks.push(node);
                 }
             }
-        } else if let Some((node, receipt)) = self.copies.accept_reply(cx, reply) {
+        } else if let Some((node, receipt)) = self.copies.unpack_awaited_reply(cx, reply) {
             // An overloaded replica stays pending, so that the batch waits for it as for a slow one.
             let is_overloaded = receipt
                 .verdicts
@@ -278,25 +283,25 @@ impl WriteBatchOp {
     }
 
     /// Begins the next phase, or responds, if the current phase is complete.
-    fn advance(&mut self, cx: &mut Cx<'_>) -> Flow {
-        let reaches = |node| cx.cluster.reaches(node);
+    fn advance_if_phase_complete(&mut self, cx: &mut Cx<'_>) -> Flow {
+        let reaches = |node| cx.cluster.can_reach(node);
         match self.phase {
             BatchPhase::CheckingAbsence(_, stale_at) if stale_at <= cx.now.mono => {
                 return self.finish(cx);
             }
             BatchPhase::CheckingAbsence(..) if self.lookups.has_responded(cx.cluster.me) => {
-                let is_complete = !self.lookups.pending().any(reaches);
+                let is_complete = !self.lookups.pending_nodes().any(reaches);
                 if is_complete || self.is_straggler_wait_over(cx, BatchEntry::has_read_quorum) {
                     cx.batch_replica_jobs(|cx| self.create_versions(cx));
-                    return self.advance(cx);
+                    return self.advance_if_phase_complete(cx);
                 }
             }
             BatchPhase::CreatingVersions(0) => {
                 self.replicate(cx);
-                return self.advance(cx);
+                return self.advance_if_phase_complete(cx);
             }
             BatchPhase::Replicating => {
-                let is_complete = self.open_jobs == 0 && !self.copies.pending().any(reaches);
+                let is_complete = self.open_jobs == 0 && !self.copies.pending_nodes().any(reaches);
                 if is_complete || self.is_straggler_wait_over(cx, BatchEntry::has_write_quorum) {
                     return self.finish(cx);
                 }
@@ -327,7 +332,7 @@ impl WriteBatchOp {
         for (number, entry) in (0..).zip(&mut self.entries) {
             if !entry.is_skipped
                 && entry.has_read_quorum()
-                && lookup.prove_absent(cx, number as usize)
+                && lookup.is_key_proven_absent(cx, number as usize)
                 && let Ok(mut intent) =
                     entry
                         .write
@@ -335,8 +340,8 @@ impl WriteBatchOp {
             {
                 intent.is_known_absent = true;
                 let job = Job::Coordinate(Box::new(intent));
-                cx.submit_job_for(
-                    Caller::BulkItem(self.handle, number),
+                cx.submit_replica_job_for(
+                    JobRequester::BulkItem(self.handle, number),
                     &entry.write.record_key,
                     job,
                 );
@@ -350,7 +355,7 @@ impl WriteBatchOp {
         self.phase = BatchPhase::CreatingVersions(self.open_jobs);
     }
 
-    fn on_job_done(&mut self, cx: &mut Cx<'_>, index: usize, done: &JobResult) {
+    fn on_local_write_done(&mut self, cx: &mut Cx<'_>, index: usize, done: &JobResult) {
         let entry = &mut self.entries[index];
         if let BatchPhase::CreatingVersions(left) = &mut self.phase
             && entry.record.is_empty()
@@ -365,12 +370,12 @@ impl WriteBatchOp {
             entry.record = stored.bytes.clone();
             let state = &stored.record.version_set;
             if let Some(dot) = *dot {
-                cx.out.event(Event::DotAllocated {
+                cx.out.emit_event(Event::DotAllocated {
                     key: entry.write.record_key.clone(),
                     dot,
                     op: entry.write.op,
                     timestamp: state.timestamp(),
-                    window_end: state.rules().increment_expiry(dot),
+                    window_end: state.rules().expiry_of_increment(dot),
                     rule: *rule,
                 });
             }
@@ -409,11 +414,12 @@ impl WriteBatchOp {
                 },
             );
         }
-        self.copies.set_timer(cx, ResendTimer::new(RESEND_PAUSE));
+        self.copies
+            .start_resend_timer(cx, ResendTimer::new(RESEND_PAUSE));
     }
 
     /// Responds without counting any acknowledgement, because the replicas may lose their copies.
-    fn abandon(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn finish_without_acks(&mut self, cx: &mut Cx<'_>) -> Flow {
         for entry in &mut self.entries {
             entry.acks.clear();
         }
@@ -435,10 +441,13 @@ impl WriteBatchOp {
                     .filter_map(|node| self.entries_by_node.find_index(node).ok());
                 (
                     BatchWriteOutcome::Written(holders.collect()),
-                    AckState::Acknowledged,
+                    IncrementAckState::Acknowledged,
                 )
             } else {
-                (BatchWriteOutcome::Unknown, AckState::Unacknowledged)
+                (
+                    BatchWriteOutcome::Unknown,
+                    IncrementAckState::Unacknowledged,
+                )
             };
             outcomes[entry.position] = outcome;
             if let Some(dot) = entry.dot {
@@ -461,8 +470,8 @@ impl Operation for WriteBatchOp {
     fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
         match input {
             Input::Reply(reply) => self.on_reply(cx, reply),
-            Input::Notice(OperationNotice::BulkItemDone(number, done)) => {
-                self.on_job_done(cx, number as usize, &done);
+            Input::Notice(LocalResultNotice::BulkItemDone(number, done)) => {
+                self.on_local_write_done(cx, number as usize, &done);
                 // Checking all quorums after every job would take quadratic time.
                 if matches!(self.phase, BatchPhase::Replicating) && self.open_jobs > 0 {
                     return self.wait_for_next_timeout();
@@ -484,10 +493,10 @@ impl Operation for WriteBatchOp {
             Input::Cancel if matches!(self.phase, BatchPhase::CheckingAbsence(..)) => {
                 return self.finish(cx);
             }
-            Input::ConfigChanged => return self.abandon(cx),
+            Input::ConfigChanged => return self.finish_without_acks(cx),
             Input::Cancel | Input::GcEpochRaised => {}
         }
-        self.advance(cx)
+        self.advance_if_phase_complete(cx)
     }
 
     fn wait_for_next_timeout(&self) -> Flow {

@@ -111,7 +111,7 @@ impl StoredClusterState {
         // the key's value, the reason, is corrupt.
         let quarantine = get(META_IN_PROGRESS_KEY)?;
         let why = |bytes| {
-            stale_record_quarantine::decode_value(&bytes)
+            stale_record_quarantine::decode_reason_and_record(&bytes)
                 .map_or(QuarantineReason::LostWrites, |(why, _)| why)
         };
         let mut unreadable = Vec::new();
@@ -123,7 +123,7 @@ impl StoredClusterState {
         Ok(Self {
             unreadable,
             directory_version: match get(META_VERSION_KEY)? {
-                Some(bytes) => parse_version(&bytes).ok_or(RingDecodeError::Corrupt)?,
+                Some(bytes) => parse_data_dir_version(&bytes).ok_or(RingDecodeError::Corrupt)?,
                 None => ClusterVersion::V1,
             },
             quarantine: quarantine.map(why),
@@ -188,12 +188,12 @@ pub fn data_dir_version_in_write(write: &Write) -> Option<ClusterVersion> {
             table: Table::Meta,
             key,
             value,
-        } if key == META_VERSION_KEY => parse_version(value),
+        } if key == META_VERSION_KEY => parse_data_dir_version(value),
         Write::Put { .. } | Write::Delete { .. } => None,
     }
 }
 
-fn parse_version(bytes: &[u8]) -> Option<ClusterVersion> {
+fn parse_data_dir_version(bytes: &[u8]) -> Option<ClusterVersion> {
     Some(ClusterVersion::new(u16::from_le_bytes(
         bytes.try_into().ok()?,
     )))

@@ -148,7 +148,7 @@ pub enum Command {
         /// True if no client waits for this read.
         background: bool,
     },
-    /// Reads several keys, as [`Completion::read_many`] does.
+    /// Reads several keys, as [`Completion::execute_read_many`] does.
     ReadMany {
         /// The id of this read, which the store returns in the completion.
         io_id: IoId,
@@ -214,14 +214,14 @@ pub enum Completion {
         /// The id of the read command.
         io_id: IoId,
         /// The value; `None` if the key is absent.
-        value: Result<Option<Bytes>, Unreadable>,
+        value: Result<Option<Bytes>, UnreadableError>,
     },
     /// The result of a read of several keys.
     ReadMany {
         /// The id of the read command.
         io_id: IoId,
         /// The values of a non-empty prefix of the requested keys. The remaining keys were not read.
-        values: Vec<Result<Option<Bytes>, Unreadable>>,
+        values: Vec<Result<Option<Bytes>, UnreadableError>>,
     },
     /// The batch was applied.
     Written {
@@ -237,7 +237,7 @@ pub enum Completion {
         io_id: IoId,
         /// The items in the order of the scan. If a later item is corrupt, the scan ends before it, and a
         /// scan that starts there returns the error.
-        items: Result<Vec<(Bytes, Bytes)>, Unreadable>,
+        items: Result<Vec<(Bytes, Bytes)>, UnreadableError>,
         /// True if the range may contain more items after the last one.
         more: bool,
     },
@@ -259,10 +259,10 @@ pub enum Completion {
 impl Completion {
     /// Executes a [`Command::ReadMany`] with `get`. Stops after about 1 MiB of values to bound memory,
     /// because the caller cannot know their sizes in advance.
-    pub fn read_many(
+    pub fn execute_read_many(
         io_id: IoId,
         keys: &[(Table, Bytes)],
-        mut get: impl FnMut(Table, &Bytes) -> Result<Option<Bytes>, Unreadable>,
+        mut get: impl FnMut(Table, &Bytes) -> Result<Option<Bytes>, UnreadableError>,
     ) -> Self {
         let mut values = Vec::with_capacity(keys.len());
         let mut bytes = 0;
@@ -295,7 +295,7 @@ impl Completion {
 /// The engine found corruption or could not read. This never means that a key is absent.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("unreadable: {reason}")]
-pub struct Unreadable {
+pub struct UnreadableError {
     /// The engine's error.
     pub reason: String,
 }

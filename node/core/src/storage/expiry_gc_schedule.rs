@@ -13,7 +13,7 @@ pub(crate) const META_BUILD_STATE_KEY: &[u8] = b"due-built";
 /// The kind of background maintenance that a record needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
-pub enum DueWorkKind {
+pub enum ScheduledTaskKind {
     /// An expired value must be removed. The row's time is when the first value expires.
     Expiry = 0,
     /// A long version vector must be pruned, or a counter compacted. The row's time is zero.
@@ -22,21 +22,21 @@ pub enum DueWorkKind {
     Tombstone = 2,
 }
 
-impl DueWorkKind {
+impl ScheduledTaskKind {
     /// All kinds, in the order of their numbers.
     pub(crate) const ALL: [Self; 3] = [Self::Expiry, Self::Compaction, Self::Tombstone];
 }
 
 /// A maintenance task and its time. Together with a record key, it forms the key of a row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct DueWork {
+pub struct ScheduledTask {
     /// The work to do.
-    pub kind: DueWorkKind,
+    pub kind: ScheduledTaskKind,
     /// A Unix time in seconds, whose meaning depends on the kind.
     pub unix_second: u64,
 }
 
-impl DueWork {
+impl ScheduledTask {
     /// Returns the key prefix shared by all rows of this kind and time.
     pub(crate) fn row_key_prefix(self) -> Bytes {
         [&[self.kind as u8][..], &self.unix_second.to_be_bytes()]
@@ -62,7 +62,7 @@ impl DueWork {
         let (kind, rest) = row.split_first()?;
         let (second, key) = rest.split_first_chunk()?;
         let work = Self {
-            kind: *DueWorkKind::ALL.get(usize::from(*kind))?,
+            kind: *ScheduledTaskKind::ALL.get(usize::from(*kind))?,
             unix_second: u64::from_be_bytes(*second),
         };
         Some((work, RecordKey::parse(&row.slice_ref(key))?))
@@ -98,8 +98,8 @@ mod tests {
     #[test]
     fn due_work_row_matches_golden_bytes() {
         let key = RecordKey::new(4, BucketId(5), "k".into());
-        let work = DueWork {
-            kind: DueWorkKind::Tombstone,
+        let work = ScheduledTask {
+            kind: ScheduledTaskKind::Tombstone,
             unix_second: 3,
         };
         let row = work.row_key(&key);
@@ -107,7 +107,7 @@ mod tests {
             &row[..],
             b"\x02\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0\x04\0\0\0\0\0\0\0\x05k"
         );
-        assert_eq!(DueWork::parse_row_key(&row), Some((work, key)));
-        assert_eq!(DueWork::parse_row_key(&work.row_key_prefix()), None);
+        assert_eq!(ScheduledTask::parse_row_key(&row), Some((work, key)));
+        assert_eq!(ScheduledTask::parse_row_key(&work.row_key_prefix()), None);
     }
 }

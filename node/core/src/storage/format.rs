@@ -61,7 +61,7 @@ const MODE_PARTIAL_DOCUMENT: u8 = 0x50;
 const HAS_VALUE: u8 = 1;
 const HAS_EXPIRY: u8 = 2;
 /// The version's value is the next chunk.
-const HAS_CHUNK: u8 = 4;
+const VALUE_IS_IN_CHUNK: u8 = 4;
 const HAS_CONTENT_TYPE: u8 = 8;
 const HAS_TTL_RENEWAL: u8 = 16;
 
@@ -345,7 +345,7 @@ fn estimated_size(version_set: &VersionSet) -> usize {
         ModeState::Siblings | ModeState::Lww { .. } => 0,
         ModeState::Strong { state, .. } => strong::estimated_size(state),
         ModeState::Counter(state) => counter::estimated_size(state),
-        ModeState::Document(state) => document::estimated_overhead(state),
+        ModeState::Document(state) => document::estimated_bytes_beyond_json(state),
     };
     HEADER_BYTES
         + codec::estimated_vector_size(version_set.version_vector())
@@ -376,7 +376,7 @@ fn put_mode_state(out: &mut BytesMut, mode: &ModeState, vector: &VersionVector) 
         }
         ModeState::Strong { round, state } => {
             out.put_u64_le(round.get());
-            strong::put_strong(out, state);
+            strong::put_strong_state(out, state);
             MODE_STRONG
         }
         ModeState::Counter(state) => {
@@ -407,7 +407,7 @@ fn read_mode_state(
         },
         MODE_STRONG => ModeState::Strong {
             round: timestamp()?,
-            state: Box::new(strong::read_strong(reader, &std::mem::take(segment))?),
+            state: Box::new(strong::read_strong_state(reader, &std::mem::take(segment))?),
         },
         MODE_COUNTER => ModeState::Counter(Box::new(counter::read_counter(reader)?)),
         MODE_DOCUMENT | MODE_PARTIAL_DOCUMENT => {
@@ -426,7 +426,7 @@ fn put_sibling(out: &mut BytesMut, version_set: &VersionSet, dot: Dot, sibling: 
     codec::put_count(out, index);
     codec::put_varint(out, dot.n);
     let value = match &sibling.value {
-        Some(value) if is_stored_as_chunk(value, version_set.siblings().len()) => HAS_CHUNK,
+        Some(value) if is_stored_as_chunk(value, version_set.siblings().len()) => VALUE_IS_IN_CHUNK,
         Some(_) => HAS_VALUE,
         None => 0,
     };
@@ -502,7 +502,7 @@ pub fn decode(key: &RecordKey, bytes: &Bytes) -> Result<Record, CorruptRecord> {
 }
 
 /// True if a record has the right checksums. That is much cheaper than decoding it.
-pub(crate) fn is_intact(key: &RecordKey, bytes: &[u8]) -> bool {
+pub(crate) fn has_valid_checksums(key: &RecordKey, bytes: &[u8]) -> bool {
     verify_checksums(key, bytes).is_ok()
 }
 
@@ -541,7 +541,7 @@ pub fn decode_record_or_delta(
         .into_iter()
         .map(|chunk| bytes.slice(chunk.range));
     let mut reader = Reader::new(&bytes[layout.body]);
-    let vector = reader.version_vector()?;
+    let vector = reader.read_version_vector()?;
     let siblings = read_siblings(&mut reader, &vector, bytes, &mut chunks)?;
     let mut segment = chunks.next().unwrap_or_default();
     let tail = read_recent_ops(&mut reader)?;
@@ -559,7 +559,7 @@ pub fn decode_record_or_delta(
     let base = match flags & FLAG_DELTA {
         0 if flags & MODE_MASK == MODE_PARTIAL_DOCUMENT => return Err(CorruptRecord::Malformed),
         0 => VersionVector::new(),
-        _ => Some(reader.version_vector()?)
+        _ => Some(reader.read_version_vector()?)
             .filter(|base| !base.is_empty())
             .ok_or(Malformed)?,
     };
@@ -613,13 +613,13 @@ fn read_siblings(
                 let length = reader.read_count(1)?;
                 Some(bytes.slice_ref(reader.read_slice(length)?))
             }
-            HAS_CHUNK => Some(chunks.next().ok_or(Malformed)?),
+            VALUE_IS_IN_CHUNK => Some(chunks.next().ok_or(Malformed)?),
             _ => return Err(Malformed),
         };
         if value
             .as_ref()
             .is_some_and(|value| is_stored_as_chunk(value, count))
-            != (flags & HAS_CHUNK != 0)
+            != (flags & VALUE_IS_IN_CHUNK != 0)
         {
             return Err(Malformed);
         }

@@ -117,7 +117,7 @@ impl GcEpochs {
     }
 
     /// Prepares to raise the GC epochs of all slots, because a member was suspended in this
-    /// ring epoch. Returns the encoded GC epochs, which the caller must store durably before `raise_all`.
+    /// ring epoch. Returns the encoded GC epochs, which the caller must store durably before `commit_raise_all`.
     pub(crate) fn prepare_raise_all(&mut self, epoch: RingEpoch) -> Bytes {
         for pending in &mut self.pending {
             *pending = pending.after_member_suspension(epoch).max(*pending);
@@ -127,10 +127,10 @@ impl GcEpochs {
 
     /// Puts the GC epochs that [`prepare_raise_all`](Self::prepare_raise_all) has prepared into force.
     /// Returns the slots whose GC epoch has risen.
-    pub(crate) fn raise_all(&mut self, epoch: RingEpoch) -> Vec<u8> {
+    pub(crate) fn commit_raise_all(&mut self, epoch: RingEpoch) -> Vec<u8> {
         let mut slots: Vec<u8> = (0..=u8::MAX).collect();
         slots.retain(|slot| {
-            self.raise(
+            self.commit_epoch_raise(
                 *slot,
                 self.epoch_of_slot(*slot).after_member_suspension(epoch),
             )
@@ -140,7 +140,7 @@ impl GcEpochs {
 
     /// Puts the new GC epoch of `slot` into force; it must already be on disk. Returns true if the GC epoch
     /// has risen.
-    pub(crate) fn raise(&mut self, slot: u8, gc_epoch: GcEpoch) -> bool {
+    pub(crate) fn commit_epoch_raise(&mut self, slot: u8, gc_epoch: GcEpoch) -> bool {
         let value = &mut self.durable[usize::from(slot)];
         let higher = *value < gc_epoch;
         *value = gc_epoch.max(*value);
@@ -199,8 +199,8 @@ mod tests {
                 .get(),
             5
         );
-        assert!(gc_epochs.raise(7, GcEpoch::new(5)));
-        assert!(!gc_epochs.raise(7, GcEpoch::new(4)));
+        assert!(gc_epochs.commit_epoch_raise(7, GcEpoch::new(5)));
+        assert!(!gc_epochs.commit_epoch_raise(7, GcEpoch::new(4)));
         assert_eq!(
             (
                 gc_epochs.epoch_of_slot(7).get(),
@@ -234,10 +234,10 @@ mod tests {
             (high, 4 << 32)
         );
         assert_eq!(
-            gc_epochs.raise_all(RingEpoch::new(4)).len(),
+            gc_epochs.commit_raise_all(RingEpoch::new(4)).len(),
             TOKEN_SLOT_COUNT
         );
-        assert!(gc_epochs.raise_all(RingEpoch::new(4)).is_empty());
+        assert!(gc_epochs.commit_raise_all(RingEpoch::new(4)).is_empty());
     }
 
     #[test]
@@ -261,9 +261,9 @@ mod tests {
         // ring epoch of the last GC round.
         let suspended = |before: GcEpoch| {
             let mut gc_epochs = GcEpochs::default();
-            gc_epochs.raise(7, before);
-            gc_epochs.raise_all(RingEpoch::new(5));
-            gc_epochs.raise_all(RingEpoch::new(6));
+            gc_epochs.commit_epoch_raise(7, before);
+            gc_epochs.commit_raise_all(RingEpoch::new(5));
+            gc_epochs.commit_raise_all(RingEpoch::new(6));
             gc_epochs.epoch_of_slot(7)
         };
         assert!(gc_epochs.may_adopt_peer_epoch(suspended(before)));

@@ -14,7 +14,7 @@ use serde_json::{Deserializer, value::RawValue};
 
 /// Why a pointer cannot be followed.
 #[derive(Clone, Debug, thiserror::Error)]
-pub enum BadJson {
+pub enum PointerLookupError {
     /// The document is not JSON, or an object on the pointer's path has a name that is not Unicode.
     #[error("{0}")]
     Syntax(String),
@@ -23,14 +23,14 @@ pub enum BadJson {
     NotAnObject,
 }
 
-impl BadJson {
+impl PointerLookupError {
     fn new(error: impl fmt::Display) -> Self {
         Self::Syntax(error.to_string())
     }
 }
 
 /// The raw JSON text of a field; `None` if the document has no such field.
-pub type FieldLookup<'a> = Result<Option<&'a RawValue>, BadJson>;
+pub type FieldLookup<'a> = Result<Option<&'a RawValue>, PointerLookupError>;
 
 #[cfg(test)]
 thread_local! {
@@ -41,8 +41,8 @@ thread_local! {
 /// Returns the field that a pointer names. A value that is not an object has no named fields.
 pub fn extract_field<'a>(document: &'a [u8], pointer: &str) -> FieldLookup<'a> {
     match extract_fields(document, &[pointer]).swap_remove(0) {
-        Err(BadJson::NotAnObject) => Ok(None),
-        field @ (Ok(_) | Err(BadJson::Syntax(_))) => field,
+        Err(PointerLookupError::NotAnObject) => Ok(None),
+        field @ (Ok(_) | Err(PointerLookupError::Syntax(_))) => field,
     }
 }
 
@@ -50,13 +50,13 @@ pub fn extract_field<'a>(document: &'a [u8], pointer: &str) -> FieldLookup<'a> {
 pub(crate) fn extract_fields<'a>(document: &'a [u8], pointers: &[&str]) -> Vec<FieldLookup<'a>> {
     match str::from_utf8(document) {
         Ok(json) => resolve_pointers(json, pointers),
-        Err(error) => vec![Err(BadJson::new(error)); pointers.len()],
+        Err(error) => vec![Err(PointerLookupError::new(error)); pointers.len()],
     }
 }
 
 /// The pointers that lead through one child of an object or array.
 #[derive(Default)]
-struct PointerGroup<'a, 'p> {
+struct PointersThroughChild<'a, 'p> {
     name: String,
     /// The name as a position in an array, if it is a number.
     position: Option<usize>,
@@ -73,17 +73,17 @@ fn resolve_pointers<'a>(json: &'a str, pointers: &[&str]) -> Vec<FieldLookup<'a>
     PARSED_BYTES.set(PARSED_BYTES.get() + json.len());
     // An empty pointer refers to `json` itself. The loop below overwrites the results of all other pointers.
     let itself = pointers.contains(&"").then(|| serde_json::from_str(json));
-    let mut fields = vec![itself.transpose().map_err(BadJson::new); pointers.len()];
-    let mut groups = group_pointers(pointers);
+    let mut fields = vec![itself.transpose().map_err(PointerLookupError::new); pointers.len()];
+    let mut groups = group_by_first_segment(pointers);
     if groups.is_empty() {
         return fields;
     }
-    let parsed = find_children(json, &mut groups).map_err(BadJson::new);
+    let parsed = find_selected_child_values(json, &mut groups).map_err(PointerLookupError::new);
     for group in groups {
         let found = match parsed.clone().map(|()| group.child) {
             Ok(Some(child)) => resolve_pointers(child.get(), &group.suffixes),
             Ok(None) if !can_descend_into(json, &group) => {
-                vec![Err(BadJson::NotAnObject); group.result_indexes.len()]
+                vec![Err(PointerLookupError::NotAnObject); group.result_indexes.len()]
             }
             nothing @ (Ok(None) | Err(_)) => vec![nothing; group.result_indexes.len()],
         };
@@ -95,7 +95,7 @@ fn resolve_pointers<'a>(json: &'a str, pointers: &[&str]) -> Vec<FieldLookup<'a>
 }
 
 /// False if the path runs into a non-null scalar, or applies a field name to a non-empty array.
-fn can_descend_into(json: &str, group: &PointerGroup<'_, '_>) -> bool {
+fn can_descend_into(json: &str, group: &PointersThroughChild<'_, '_>) -> bool {
     let json = json.trim();
     match json.strip_prefix('[') {
         Some(elements) => group.position.is_some() || elements.trim_start() == "]",
@@ -104,8 +104,8 @@ fn can_descend_into(json: &str, group: &PointerGroup<'_, '_>) -> bool {
 }
 
 /// Groups the pointers by their first name.
-fn group_pointers<'a, 'p>(pointers: &[&'p str]) -> Vec<PointerGroup<'a, 'p>> {
-    let mut groups: Vec<PointerGroup<'a, 'p>> = Vec::new();
+fn group_by_first_segment<'a, 'p>(pointers: &[&'p str]) -> Vec<PointersThroughChild<'a, 'p>> {
+    let mut groups: Vec<PointersThroughChild<'a, 'p>> = Vec::new();
     for (slot, pointer) in pointers.iter().enumerate() {
         let Some(path) = pointer.strip_prefix('/') else {
             continue;
@@ -114,10 +114,10 @@ fn group_pointers<'a, 'p>(pointers: &[&'p str]) -> Vec<PointerGroup<'a, 'p>> {
         let name = name.replace("~1", "/").replace("~0", "~");
         let known = groups.iter().position(|group| group.name == name);
         let at = known.unwrap_or_else(|| {
-            groups.push(PointerGroup {
+            groups.push(PointersThroughChild {
                 position: name.parse().ok(),
                 name,
-                ..PointerGroup::default()
+                ..PointersThroughChild::default()
             });
             groups.len() - 1
         });
@@ -128,10 +128,13 @@ fn group_pointers<'a, 'p>(pointers: &[&'p str]) -> Vec<PointerGroup<'a, 'p>> {
 }
 
 /// Validates `json`, and stores in each pointer group the child value that its name selects.
-fn find_children<'a>(json: &'a str, groups: &mut [PointerGroup<'a, '_>]) -> serde_json::Result<()> {
+fn find_selected_child_values<'a>(
+    json: &'a str,
+    groups: &mut [PointersThroughChild<'a, '_>],
+) -> serde_json::Result<()> {
     let mut parser = Deserializer::from_str(json);
     if json.trim_start().starts_with(['{', '[']) {
-        parser.deserialize_any(ChildFinder(groups))?;
+        parser.deserialize_any(ChildValueVisitor(groups))?;
     } else {
         IgnoredAny::deserialize(&mut parser)?;
     }
@@ -142,9 +145,9 @@ fn find_children<'a>(json: &'a str, groups: &mut [PointerGroup<'a, '_>]) -> serd
 #[derive(Deserialize)]
 struct FieldName<'a>(#[serde(borrow)] Cow<'a, str>);
 
-struct ChildFinder<'b, 'a, 'p>(&'b mut [PointerGroup<'a, 'p>]);
+struct ChildValueVisitor<'b, 'a, 'p>(&'b mut [PointersThroughChild<'a, 'p>]);
 
-impl<'a> Visitor<'a> for ChildFinder<'_, 'a, '_> {
+impl<'a> Visitor<'a> for ChildValueVisitor<'_, 'a, '_> {
     type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -205,7 +208,7 @@ mod tests {
             let pointers: Vec<&str> = pointers.iter().map(String::as_str).collect();
             let tree: Value = serde_json::from_str(&document).unwrap();
             for (pointer, field) in pointers.iter().zip(extract_fields(document.as_bytes(), &pointers)) {
-                prop_assert!(!matches!(field, Err(BadJson::Syntax(_))));
+                prop_assert!(!matches!(field, Err(PointerLookupError::Syntax(_))));
                 let field = field.ok().flatten().map(|field| field.get().parse::<Value>().unwrap());
                 prop_assert_eq!(field.as_ref(), tree.pointer(pointer));
             }

@@ -15,8 +15,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    BucketId, Table, Unreadable, Write,
-    scan::{bucket_of, token_of},
+    BucketId, Table, UnreadableError, Write,
+    scan::{bucket_of_store_key, token_of_store_key},
 };
 
 /// Key prefix in [`Table::Meta`] of the entries that record gaps: token ranges with lost records.
@@ -40,7 +40,7 @@ pub struct Gap {
 
 /// An event that removes records from the store, bypassing the replica's write path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum RecordLoss {
+pub(crate) enum RecordLossEvent {
     /// The store has dropped a corrupt block, which may have held records of this range and any derived rows.
     Gap(Gap),
     /// A quarantine has set aside all records that have another owner.
@@ -49,12 +49,12 @@ pub(crate) enum RecordLoss {
 
 /// The lost token ranges (gaps) whose markers one write batch adds and removes.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct GapChange {
+pub(crate) struct LostRangeChanges {
     pub(crate) opened: Vec<Gap>,
     pub(crate) closed: Vec<Gap>,
 }
 
-impl GapChange {
+impl LostRangeChanges {
     pub(crate) fn from_write_batch(batch: &[Write]) -> Self {
         let mut change = Self::default();
         for write in batch.iter().filter(|write| write.table() == Table::Meta) {
@@ -156,11 +156,11 @@ impl Gap {
     /// # Errors
     ///
     /// If the key's token lies in this range of lost records.
-    pub fn check_key_not_lost(self, object_key: &[u8]) -> Result<(), Unreadable> {
-        let token = token_of(object_key);
-        if self.overlaps(token, token) && self.affects_bucket(bucket_of(object_key)) {
+    pub fn check_key_not_lost(self, object_key: &[u8]) -> Result<(), UnreadableError> {
+        let token = token_of_store_key(object_key);
+        if self.overlaps(token, token) && self.affects_bucket(bucket_of_store_key(object_key)) {
             let reason = "the record may have been in a corrupt block".to_owned();
-            return Err(Unreadable { reason });
+            return Err(UnreadableError { reason });
         }
         Ok(())
     }

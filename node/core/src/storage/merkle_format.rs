@@ -34,7 +34,10 @@ pub(crate) enum TreeRow {
 
 /// Returns the write that stores a Merkle leaf's hashes, one for each replica count (placement). `None`
 /// marks the hashes as unknown.
-pub(crate) fn put_leaf(leaf: u32, hashes: Option<impl Iterator<Item = (Placement, u64)>>) -> Write {
+pub(crate) fn put_leaf_hashes(
+    leaf: u32,
+    hashes: Option<impl Iterator<Item = (Placement, u64)>>,
+) -> Write {
     let table = Table::Trees;
     let key = Bytes::copy_from_slice(&leaf.to_be_bytes());
     let is_known = hashes.is_some();
@@ -152,7 +155,7 @@ mod tests {
     #[test]
     fn merkle_rows_match_golden_bytes() {
         let by_placement = [(Placement::new(2), 5), (Placement::new(3), 0x0102)];
-        let (key, value) = stored(put_leaf(0x1_0203, Some(by_placement.into_iter())));
+        let (key, value) = stored(put_leaf_hashes(0x1_0203, Some(by_placement.into_iter())));
         assert_eq!(key[..], [0, 1, 2, 3]);
         let hashes = [2, 5, 0, 0, 0, 0, 0, 0, 0, 3, 2, 1, 0, 0, 0, 0, 0, 0];
         assert_eq!(value[..], hashes);

@@ -67,39 +67,42 @@ impl Depth {
     /// Returns the span of all leaves.
     #[must_use]
     pub const fn all_leaves(self) -> LeafRange {
-        self.leaf_range(TokenPrefix::ROOT)
+        self.leaves_under_prefix(TokenPrefix::ROOT)
     }
 
     /// Returns the number of the leaf that covers a token.
     #[must_use]
-    pub const fn leaf_of(self, token: u64) -> u32 {
+    pub const fn leaf_of_token(self, token: u64) -> u32 {
         (token >> 32) as u32 >> (32 - self.0)
     }
 
     /// Returns the first token of a leaf; `None` past the last leaf.
     #[must_use]
-    pub fn first_token(self, leaf: u32) -> Option<u64> {
+    pub fn first_token_of_leaf(self, leaf: u32) -> Option<u64> {
         (leaf < self.leaf_count()).then(|| u64::from(leaf) << (64 - self.0))
     }
 
     /// Returns the token range covered by `span`, which must not be empty.
     #[must_use]
-    pub fn token_range(self, span: LeafRange) -> RangeInclusive<u64> {
-        let last = self.first_token(span.end).map_or(u64::MAX, |end| end - 1);
-        self.first_token(span.first).unwrap_or(u64::MAX)..=last
+    pub fn token_range_of_leaves(self, span: LeafRange) -> RangeInclusive<u64> {
+        let last = self
+            .first_token_of_leaf(span.end)
+            .map_or(u64::MAX, |end| end - 1);
+        self.first_token_of_leaf(span.first).unwrap_or(u64::MAX)..=last
     }
 
     /// Returns the lowest store key in a leaf; an empty one past the last leaf.
     #[must_use]
     pub fn leaf_start_key(self, leaf: u32) -> Bytes {
-        self.first_token(leaf).map_or_else(Bytes::new, |token| {
-            RecordKey::token_lower_bound(token).store_key()
-        })
+        self.first_token_of_leaf(leaf)
+            .map_or_else(Bytes::new, |token| {
+                RecordKey::token_lower_bound(token).store_key()
+            })
     }
 
     /// Returns the leaves below a prefix. There are none if the prefix is longer than a leaf's.
     #[must_use]
-    pub const fn leaf_range(self, prefix: TokenPrefix) -> LeafRange {
+    pub const fn leaves_under_prefix(self, prefix: TokenPrefix) -> LeafRange {
         match self.0.checked_sub(prefix.depth) {
             Some(width) => LeafRange {
                 first: prefix.bits << width,
@@ -116,7 +119,7 @@ impl Depth {
     }
 
     /// Returns the children of a prefix: 256 for the root, none for a leaf, and 16 otherwise.
-    pub fn children(
+    pub fn child_prefixes(
         self,
         prefix: TokenPrefix,
     ) -> impl ExactSizeIterator<Item = TokenPrefix> + Clone {
@@ -234,7 +237,7 @@ pub struct MerkleTrie {
 }
 
 /// Returns the first leaf of a leaf's block, and the leaf's index in the block.
-const fn block_position(leaf: u32) -> (u32, usize) {
+const fn block_and_offset_of_leaf(leaf: u32) -> (u32, usize) {
     let offset = leaf % BLOCK_LEAVES;
     (leaf - offset, offset as usize)
 }
@@ -247,7 +250,7 @@ impl MerkleTrie {
 
     /// Sets one leaf's hash.
     pub fn set_leaf_hash(&mut self, leaf: u32, hash: u64) {
-        let (at, offset) = block_position(leaf);
+        let (at, offset) = block_and_offset_of_leaf(leaf);
         let block = self
             .blocks
             .entry(at)
@@ -261,14 +264,14 @@ impl MerkleTrie {
     /// Returns the Merkle hash of one leaf.
     #[must_use]
     pub fn leaf_hash(&self, leaf: u32) -> u64 {
-        let (at, offset) = block_position(leaf);
+        let (at, offset) = block_and_offset_of_leaf(leaf);
         self.blocks.get(&at).map_or(0, |block| block.leaves[offset])
     }
 
     /// Returns the Merkle hash of a range of leaves.
     #[must_use]
     pub fn range_hash(&self, span: LeafRange) -> u64 {
-        let parts = self.blocks_in(span).map(|(at, block)| {
+        let parts = self.blocks_in_leaf_range(span).map(|(at, block)| {
             let first = span.first.saturating_sub(*at) as usize;
             let end = (span.end - at).min(BLOCK_LEAVES) as usize;
             if end - first == block.leaves.len() {
@@ -282,8 +285,10 @@ impl MerkleTrie {
         parts.fold(0, u64::wrapping_add)
     }
 
-    fn blocks_in(&self, span: LeafRange) -> impl Iterator<Item = (&u32, &LeafBlock)> {
-        let blocks = self.blocks.range(block_position(span.first).0..span.end);
+    fn blocks_in_leaf_range(&self, span: LeafRange) -> impl Iterator<Item = (&u32, &LeafBlock)> {
+        let blocks = self
+            .blocks
+            .range(block_and_offset_of_leaf(span.first).0..span.end);
         blocks.map(|(at, block)| (at, &**block))
     }
 
@@ -304,7 +309,7 @@ impl MerkleTrie {
 
     /// Returns the leaves in `span` whose hash is not zero, in ascending order.
     pub fn nonzero_leaves(&self, span: LeafRange) -> impl Iterator<Item = (u32, u64)> + '_ {
-        let leaves = self.blocks_in(span).flat_map(|(at, block)| {
+        let leaves = self.blocks_in_leaf_range(span).flat_map(|(at, block)| {
             let used = block.nonzero_leaves();
             used.map(move |(offset, hash)| (at + offset, hash))
         });
@@ -337,14 +342,14 @@ mod tests {
     fn naive_hash(records: &BTreeMap<u64, u64>, span: LeafRange) -> u64 {
         let inside = records
             .iter()
-            .filter(|(token, _)| (span.first..span.end).contains(&DEPTH.leaf_of(**token)));
+            .filter(|(token, _)| (span.first..span.end).contains(&DEPTH.leaf_of_token(**token)));
         inside.fold(0, |sum: u64, (_, hash)| sum.wrapping_add(*hash))
     }
 
     fn build_trie(records: &BTreeMap<u64, u64>) -> MerkleTrie {
         let mut trie = MerkleTrie::default();
         for (token, hash) in records {
-            trie.add_to_leaf_hash(DEPTH.leaf_of(*token), *hash);
+            trie.add_to_leaf_hash(DEPTH.leaf_of_token(*token), *hash);
         }
         trie
     }
@@ -360,20 +365,20 @@ mod tests {
             for ((token, hash), removes) in writes {
                 let new = if removes { 0 } else { hash };
                 let old = if removes { records.remove(&token) } else { records.insert(token, new) };
-                trie.add_to_leaf_hash(DEPTH.leaf_of(token), new.wrapping_sub(old.unwrap_or(0)));
+                trie.add_to_leaf_hash(DEPTH.leaf_of_token(token), new.wrapping_sub(old.unwrap_or(0)));
             }
             prop_assert_eq!(&trie, &build_trie(&records));
             let last = (1_u32 << depth) - 1;
             for bits in [0, last / 2, last] {
                 let prefix = TokenPrefix::new(depth, bits).unwrap();
                 prop_assert_eq!(
-                    trie.range_hash(DEPTH.leaf_range(prefix)),
-                    naive_hash(&records, DEPTH.leaf_range(prefix))
+                    trie.range_hash(DEPTH.leaves_under_prefix(prefix)),
+                    naive_hash(&records, DEPTH.leaves_under_prefix(prefix))
                 );
-                let children = DEPTH.children(prefix).map(|child| trie.range_hash(DEPTH.leaf_range(child)));
+                let children = DEPTH.child_prefixes(prefix).map(|child| trie.range_hash(DEPTH.leaves_under_prefix(child)));
                 if !DEPTH.is_leaf(prefix) && depth % 4 == 0 {
                     let sum = children.fold(0, u64::wrapping_add);
-                    prop_assert_eq!(sum, trie.range_hash(DEPTH.leaf_range(prefix)));
+                    prop_assert_eq!(sum, trie.range_hash(DEPTH.leaves_under_prefix(prefix)));
                 }
             }
         }
@@ -384,7 +389,7 @@ mod tests {
             second in prop::collection::btree_map(record().prop_map(|r| r.0), 1..u64::MAX, 0..20),
         ) {
             let backwards = first.iter().rev().fold(MerkleTrie::default(), |mut trie, (token, hash)| {
-                trie.add_to_leaf_hash(DEPTH.leaf_of(*token), *hash);
+                trie.add_to_leaf_hash(DEPTH.leaf_of_token(*token), *hash);
                 trie
             });
             prop_assert_eq!(&backwards, &build_trie(&first));
@@ -408,8 +413,8 @@ mod tests {
                 sum.wrapping_add(naive_hash(&records, *span))
             });
             prop_assert_eq!(trie.hash_of_intersection(ALL, &half), expected);
-            let parts = DEPTH.children(TokenPrefix::ROOT)
-                .map(|child| trie.hash_of_intersection(DEPTH.leaf_range(child), &half));
+            let parts = DEPTH.child_prefixes(TokenPrefix::ROOT)
+                .map(|child| trie.hash_of_intersection(DEPTH.leaves_under_prefix(child), &half));
             prop_assert_eq!(parts.fold(0, u64::wrapping_add), expected);
         }
     }
@@ -442,10 +447,11 @@ mod tests {
     fn prefix_deeper_than_tree_is_empty() {
         let prefix = TokenPrefix::new(24, 7).unwrap();
         assert_eq!(
-            build_trie(&[(0, 1)].into()).hash_of_intersection(DEPTH.leaf_range(prefix), &[ALL]),
+            build_trie(&[(0, 1)].into())
+                .hash_of_intersection(DEPTH.leaves_under_prefix(prefix), &[ALL]),
             0
         );
-        assert_eq!(DEPTH.children(prefix).len(), 0);
+        assert_eq!(DEPTH.child_prefixes(prefix).len(), 0);
     }
 
     #[test]
@@ -454,7 +460,7 @@ mod tests {
         for (thousand, tokens) in [(1, 0..1_000), (1_000, 1_000..1_000_000_u64)] {
             for n in tokens {
                 let token = n.wrapping_add(1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-                trie.add_to_leaf_hash(DEPTH.leaf_of(token ^ (token >> 29)), n + 1);
+                trie.add_to_leaf_hash(DEPTH.leaf_of_token(token ^ (token >> 29)), n + 1);
             }
             eprintln!(
                 "{thousand} thousand keys: {} KiB",

@@ -29,12 +29,12 @@ pub(super) const FLAG_CHUNKS: u8 = 0x80;
 
 /// The byte range of a chunk in its record.
 #[derive(Clone, Debug)]
-pub(super) struct Chunk {
+pub(super) struct ChunkByteRange {
     pub(super) range: Range<usize>,
     hash: u64,
 }
 
-impl Chunk {
+impl ChunkByteRange {
     /// Returns the chunk's key in [`Table::Chunks`]. `record` is the key of its record.
     fn key(&self, record: &[u8]) -> Bytes {
         [record, &self.hash.to_be_bytes()].concat().into()
@@ -46,7 +46,7 @@ impl Chunk {
 pub(super) struct RecordLayout {
     /// The byte range of the body. The head ends with it.
     pub(super) body: Range<usize>,
-    pub(super) chunks: SmallVec<[Chunk; 2]>,
+    pub(super) chunks: SmallVec<[ChunkByteRange; 2]>,
 }
 
 impl RecordLayout {
@@ -66,7 +66,7 @@ impl RecordLayout {
             let end = start.checked_add(length).ok_or(Malformed)?;
             let hash = u64::from_le_bytes(reader.read_array()?);
             let range = start..end;
-            chunks.push(Chunk { range, hash });
+            chunks.push(ChunkByteRange { range, hash });
             start = end;
         }
         let body = bytes.len() - reader.remaining()..head;
@@ -87,7 +87,7 @@ impl RecordLayout {
             .chunks
             .last()
             .map_or(self.body.end, |last| last.range.end);
-        let is_intact = |chunk: &Chunk| xxh3_64(&bytes[chunk.range.clone()]) == chunk.hash;
+        let is_intact = |chunk: &ChunkByteRange| xxh3_64(&bytes[chunk.range.clone()]) == chunk.hash;
         end == bytes.len() && self.chunks.iter().all(is_intact)
     }
 }
@@ -123,7 +123,7 @@ pub fn chunk_keys(key: &[u8], record: &[u8]) -> impl Iterator<Item = Bytes> {
         .map(|chunk| chunk.key(key))
 }
 
-fn listed_chunks(record: &[u8]) -> SmallVec<[Chunk; 2]> {
+fn listed_chunks(record: &[u8]) -> SmallVec<[ChunkByteRange; 2]> {
     RecordLayout::parse(record).map_or_else(|_| SmallVec::new(), |layout| layout.chunks)
 }
 
@@ -139,7 +139,9 @@ pub fn store_writes_for_record<'a>(
     let earlier: SmallVec<[_; 2]> = earlier.map(listed_chunks).collect();
     let layout = new.and_then(|new| RecordLayout::parse_if_chunked(new));
     let chunks = layout.as_ref().map_or(&[][..], |layout| &layout.chunks);
-    let lists = |chunks: &[Chunk], one: &Chunk| chunks.iter().any(|chunk| chunk.hash == one.hash);
+    let lists = |chunks: &[ChunkByteRange], one: &ChunkByteRange| {
+        chunks.iter().any(|chunk| chunk.hash == one.hash)
+    };
     // Reserve space for the update of the record's Merkle leaf, which `anti_entropy` adds to the batch.
     let mut writes = Vec::with_capacity(2);
     let table = Table::Chunks;

@@ -5,7 +5,7 @@ use std::{cmp::Ordering, ops::RangeInclusive};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::model::key::{BucketId, RecordKey, successor};
+use crate::model::key::{BucketId, RecordKey, next_store_key};
 
 /// The direction in which a range is read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,8 +39,8 @@ impl StoreRange {
     /// Returns a range without any key.
     pub(crate) fn empty() -> Self {
         Self {
-            start: successor(&[]),
-            end: successor(&[]),
+            start: next_store_key(&[]),
+            end: next_store_key(&[]),
         }
     }
 
@@ -57,14 +57,14 @@ impl StoreRange {
 
     /// Returns the tokens that records in this range may have.
     pub(crate) fn token_range(&self) -> RangeInclusive<u64> {
-        let last = match token_of(&self.end) {
+        let last = match token_of_store_key(&self.end) {
             _ if self.end.is_empty() => u64::MAX,
             token if self.end <= RecordKey::token_lower_bound(token).store_key() => {
                 token.saturating_sub(1)
             }
             token => token,
         };
-        token_of(&self.start)..=last
+        token_of_store_key(&self.start)..=last
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -78,13 +78,13 @@ impl StoreRange {
     /// Shrinks the range to the keys that a scan in this order visits after `key`.
     pub(crate) fn advance_past(&mut self, key: &Bytes, order: ScanOrder) {
         match order {
-            ScanOrder::Ascending => self.start = successor(key).max(self.start.clone()),
-            ScanOrder::Descending => self.end_before(key.clone()),
+            ScanOrder::Ascending => self.start = next_store_key(key).max(self.start.clone()),
+            ScanOrder::Descending => self.truncate_before_key(key.clone()),
         }
     }
 
     /// Takes `key` and all higher keys out of the range.
-    pub(crate) fn end_before(&mut self, key: Bytes) {
+    pub(crate) fn truncate_before_key(&mut self, key: Bytes) {
         if key.is_empty() {
             *self = Self::empty();
         } else if self.end.is_empty() || key < self.end {
@@ -143,13 +143,13 @@ impl ScanBounds {
     /// True if the scan includes the bucket of this key of the `Objects` table.
     pub fn includes_bucket_of_key(&self, object_key: &[u8]) -> bool {
         self.only_bucket
-            .is_none_or(|only| only == bucket_of(object_key))
+            .is_none_or(|only| only == bucket_of_store_key(object_key))
     }
 }
 
 /// Returns the token with which a key or scan bound of the `Objects` table begins.
 #[must_use]
-pub fn token_of(object_key: &[u8]) -> u64 {
+pub fn token_of_store_key(object_key: &[u8]) -> u64 {
     let mut token = [0; 8];
     token
         .iter_mut()
@@ -160,6 +160,6 @@ pub fn token_of(object_key: &[u8]) -> u64 {
 
 /// Returns the bucket in a key of the `Objects` table.
 #[must_use]
-pub fn bucket_of(object_key: &[u8]) -> BucketId {
-    BucketId(token_of(object_key.get(8..).unwrap_or_default()))
+pub fn bucket_of_store_key(object_key: &[u8]) -> BucketId {
+    BucketId(token_of_store_key(object_key.get(8..).unwrap_or_default()))
 }

@@ -27,7 +27,7 @@ use super::{
 use crate::model::key::RecordKey;
 
 /// A value has at most this many terms in one index. Further elements of an array are skipped.
-pub const TERMS_MAX: usize = 64;
+pub const TERMS_PER_VALUE_MAX: usize = 64;
 /// Terms are truncated to this many bytes in index entries. Queries recheck the full term in the record.
 pub const TERM_BYTES_MAX: usize = 256;
 /// Values larger than this many bytes are not indexed, and get [`UNINDEXABLE_MARKER_TERM`].
@@ -136,9 +136,13 @@ fn terms_of_field(index: &IndexInfo, field: &json_pointer::FieldLookup<'_>) -> V
     fields.retain(|field| field.get() != "null");
     let term = |field: &&RawValue| match index.kind {
         TermKind::Text => Some(serde_json::from_str::<String>(field.get()).ok()?.into()),
-        TermKind::Number => number_term(field),
+        TermKind::Number => encode_number_term(field),
     };
-    let mut terms: Vec<_> = fields.iter().filter_map(term).take(TERMS_MAX).collect();
+    let mut terms: Vec<_> = fields
+        .iter()
+        .filter_map(term)
+        .take(TERMS_PER_VALUE_MAX)
+        .collect();
     if terms.len() < fields.len() {
         terms.push(UNINDEXABLE_MARKER_TERM.into());
     }
@@ -149,13 +153,13 @@ fn terms_of_field(index: &IndexInfo, field: &json_pointer::FieldLookup<'_>) -> V
 pub fn encode_term(kind: TermKind, bound: &[u8]) -> Option<Vec<u8>> {
     match kind {
         TermKind::Text => Some(bound.into()),
-        TermKind::Number => number_term(serde_json::from_slice(bound).ok()?),
+        TermKind::Number => encode_number_term(serde_json::from_slice(bound).ok()?),
     }
 }
 
 /// Encodes a number, preserving order, as its sign, decimal exponent and all significant digits. Nothing is
 /// rounded, and 5 equals 5.0. `None` if `json` is not a number, or its exponent exceeds 32 bits.
-fn number_term(json: &RawValue) -> Option<Vec<u8>> {
+fn encode_number_term(json: &RawValue) -> Option<Vec<u8>> {
     let unsigned = json.get().trim_start_matches('-');
     if !unsigned.starts_with(|first: char| first.is_ascii_digit()) {
         return None;
@@ -183,7 +187,7 @@ fn number_term(json: &RawValue) -> Option<Vec<u8>> {
 }
 
 /// Returns the key prefix of all entries whose terms start with `term`, truncated to [`TERM_BYTES_MAX`].
-pub fn partial_term_prefix(index: u64, term: &[u8]) -> Vec<u8> {
+pub fn partial_term_key_prefix(index: u64, term: &[u8]) -> Vec<u8> {
     let mut out = index.to_be_bytes().to_vec();
     for byte in term.iter().take(TERM_BYTES_MAX) {
         out.push(*byte);
@@ -193,15 +197,15 @@ pub fn partial_term_prefix(index: u64, term: &[u8]) -> Vec<u8> {
 }
 
 /// Returns the key prefix of all entries with exactly this term.
-pub fn term_prefix(index: u64, term: &[u8]) -> Vec<u8> {
-    let mut out = partial_term_prefix(index, term);
+pub fn exact_term_key_prefix(index: u64, term: &[u8]) -> Vec<u8> {
+    let mut out = partial_term_key_prefix(index, term);
     out.extend([0, 0]);
     out
 }
 
 /// Returns the store key of the index entry that maps `term` to `record`.
 pub fn entry_key(index: u64, term: &[u8], record: &RecordKey) -> Bytes {
-    let mut out = term_prefix(index, term);
+    let mut out = exact_term_key_prefix(index, term);
     out.extend_from_slice(&record.store_key());
     out.into()
 }
@@ -301,8 +305,11 @@ mod tests {
             assert_eq!(of(unfit), [UNINDEXABLE_MARKER_TERM], "{unfit}");
         }
         let array = |count| of(&format!(r#"{{"a":{{"b":{:?}}}}}"#, vec!["x"; count]));
-        assert_eq!(array(TERMS_MAX), [b"x"; TERMS_MAX]);
-        assert_eq!(array(TERMS_MAX + 6)[TERMS_MAX..], [UNINDEXABLE_MARKER_TERM]);
+        assert_eq!(array(TERMS_PER_VALUE_MAX), [b"x"; TERMS_PER_VALUE_MAX]);
+        assert_eq!(
+            array(TERMS_PER_VALUE_MAX + 6)[TERMS_PER_VALUE_MAX..],
+            [UNINDEXABLE_MARKER_TERM]
+        );
     }
 
     proptest! {

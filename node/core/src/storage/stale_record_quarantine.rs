@@ -76,7 +76,7 @@ pub fn put_in_progress_marker(why: QuarantineReason) -> Write {
     Write::Put {
         table: Table::Meta,
         key: Bytes::from_static(META_IN_PROGRESS_KEY),
-        value: encode_value(why, b""),
+        value: encode_reason_and_record(why, b""),
     }
 }
 
@@ -116,7 +116,7 @@ pub fn move_record(
         Write::Put {
             table: Table::Meta,
             key: quarantined.store_key(),
-            value: encode_value(why, record),
+            value: encode_reason_and_record(why, record),
         },
         Write::Delete {
             table,
@@ -134,7 +134,7 @@ pub fn move_record(
 
 /// Encodes the reason and the record's bytes as a quarantine value. Also used by [`put_in_progress_marker`].
 #[must_use]
-pub fn encode_value(why: QuarantineReason, record: &[u8]) -> Bytes {
+pub fn encode_reason_and_record(why: QuarantineReason, record: &[u8]) -> Bytes {
     let mut out = BytesMut::with_capacity(2 + record.len());
     out.put_u8(FORMAT);
     out.put_u8(why as u8);
@@ -142,10 +142,10 @@ pub fn encode_value(why: QuarantineReason, record: &[u8]) -> Bytes {
     out.freeze()
 }
 
-/// Decodes a value from [`encode_value`] into the reason and the record's bytes. None if the value is corrupt
+/// Decodes a value from [`encode_reason_and_record`] into the reason and the record's bytes. None if the value is corrupt
 /// or has a newer format. The record itself has its own checksum.
 #[must_use]
-pub fn decode_value(value: &Bytes) -> Option<(QuarantineReason, Bytes)> {
+pub fn decode_reason_and_record(value: &Bytes) -> Option<(QuarantineReason, Bytes)> {
     match value[..] {
         [FORMAT, why, ..] => Some((QuarantineReason::from_code(why)?, value.slice(2..))),
         _ => None,
@@ -181,10 +181,10 @@ mod tests {
         let golden = b"aside/\0\0\0\0\0\0\x01\x02\0\0\0\0\0\0\0\x03milk\
             \0\0\0\0\0\0\0\x04\0\0\0\0\0\0\0\x05";
         assert_eq!(&key[..], golden);
-        let value = encode_value(QuarantineReason::RolledBack, b"record");
+        let value = encode_reason_and_record(QuarantineReason::RolledBack, b"record");
         assert_eq!(&value[..], b"\x01\x02record");
         assert_eq!(
-            decode_value(&value),
+            decode_reason_and_record(&value),
             Some((QuarantineReason::RolledBack, Bytes::from_static(b"record")))
         );
     }
@@ -192,7 +192,10 @@ mod tests {
     #[test]
     fn malformed_quarantine_value_fails_to_decode() {
         for bytes in [&b""[..], b"\x01", b"\x02\x01x", b"\x01\x09x"] {
-            assert_eq!(decode_value(&Bytes::copy_from_slice(bytes)), None);
+            assert_eq!(
+                decode_reason_and_record(&Bytes::copy_from_slice(bytes)),
+                None
+            );
         }
     }
 }

@@ -77,17 +77,17 @@ impl BlockingPop {
 mod tests {
     use super::*;
     use crate::{
-        Env,
+        CommandEnv,
         value::{KeyState, Value},
     };
 
     #[test]
     fn pop_attempt_returns_key_and_checks_type() {
         let mut entry = KeyState::default();
-        entry.set_value(Value::List(["a".into()].into()));
+        entry.replace_value_keep_expiry(Value::List(["a".into()].into()));
         let mut run = |pop: BlockingPop| {
             let attempt = pop.non_blocking_pop("k".into());
-            attempt.run(&mut entry, &mut Env::new(0))
+            attempt.run(&mut entry, &mut CommandEnv::new(0))
         };
         assert!(
             matches!(run(BlockingPop::Min), Reply::Error(error) if error.starts_with("WRONGTYPE"))

@@ -12,9 +12,9 @@ use crate::commands::CommandFn;
 
 /// How a Redis command is executed.
 #[derive(Clone, Copy, Debug)]
-pub enum Handler {
+pub enum CommandHandler {
     /// A function that is applied to each key's value, in that key's command queue.
-    Key(CommandFn, ArgSplit),
+    Key(CommandFn, ArgumentGrouping),
     /// A blocking pop. The server tries each key's queue, and waits between attempts.
     Pop(BlockingPop),
     /// A Lua script. It runs in the queue of its first key.
@@ -33,14 +33,14 @@ pub enum Handler {
 
 /// How the arguments of a command divide among its keys, or among the members of its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ArgSplit {
+pub enum ArgumentGrouping {
     /// There is one key or member: the first argument.
     One,
     /// Each key or member takes this many arguments, including itself: 1 in `DEL`, 2 in `MSET`.
     Each(u8, ReplyCombiner),
 }
 
-impl ArgSplit {
+impl ArgumentGrouping {
     /// Returns each key or member, followed by its own arguments. `arguments` must not be empty.
     pub(crate) fn split_arguments(self, arguments: &[Bytes]) -> Chunks<'_, Bytes> {
         match self {
@@ -66,9 +66,9 @@ pub enum SortedBucketSupport {
     /// The command operates on the key's string value, as in unsorted buckets.
     Unchanged,
     /// The command operates on the records of the fields or members in its arguments.
-    Items(ItemCommand, ArgSplit),
+    Items(SortedBucketItemCommand, ArgumentGrouping),
     /// The server executes the command with range queries over the collection.
-    Range(RangeCommand),
+    Range(SortedBucketRangeCommand),
 }
 
 /// The string command that is applied to the record of a field or member.
@@ -77,7 +77,7 @@ pub enum SortedBucketSupport {
     reason = "the variants are named after their Redis commands"
 )]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ItemCommand {
+pub enum SortedBucketItemCommand {
     Del,
     Exists,
     Get,
@@ -94,7 +94,7 @@ pub enum ItemCommand {
     reason = "the variants are named after their Redis commands"
 )]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RangeCommand {
+pub enum SortedBucketRangeCommand {
     Del,
     Exists,
     HGetAll,

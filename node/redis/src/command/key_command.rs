@@ -5,7 +5,7 @@ use std::{fmt, sync::Arc};
 use bytes::Bytes;
 
 use crate::{
-    commands::{CommandFn, Env, integer_arg, is_keyword},
+    commands::{CommandEnv, CommandFn, integer_arg, is_keyword},
     resp::{Argv, Reply, argv_memory_bytes},
     value::{KeyState, Value},
 };
@@ -13,11 +13,11 @@ use crate::{
 /// A command with its arguments, ready to be applied to one key.
 #[derive(Clone, Debug)]
 pub struct KeyCommand {
-    action: KeyAction,
+    action: KeyCommandKind,
     /// True if the command may write.
     pub writes: bool,
     /// The kind of change, which may let the queue skip reading the key first.
-    pub(crate) effect: KeyEffect,
+    pub(crate) effect: EffectOnValue,
     /// An estimate of the bytes that this command has to process, not counting the key's stored value.
     pub(crate) cost_bytes: usize,
     /// True if the command's reply must be wrapped in a one-element array.
@@ -26,13 +26,13 @@ pub struct KeyCommand {
     pub(crate) repeats_elements: bool,
 }
 
-type CustomFn = dyn Fn(&mut KeyState, &mut Env) -> Reply + Send + Sync;
+type KeyStateClosure = dyn Fn(&mut KeyState, &mut CommandEnv) -> Reply + Send + Sync;
 
 #[derive(Clone)]
-enum KeyAction {
+enum KeyCommandKind {
     /// A command of the table, with the arguments after the key.
     Builtin(CommandFn, Argv),
-    Custom(Arc<CustomFn>),
+    Custom(Arc<KeyStateClosure>),
     CausalPut(Box<CausalPut>),
 }
 
@@ -43,7 +43,7 @@ pub(crate) struct CausalPut {
     pub(crate) context: Option<Bytes>,
 }
 
-impl fmt::Debug for KeyAction {
+impl fmt::Debug for KeyCommandKind {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Builtin(_, args) => args.fmt(out),
@@ -56,7 +56,7 @@ impl fmt::Debug for KeyAction {
 /// How a command depends on and changes the key's current value. The queue uses this to skip the read, or to
 /// send a more specific write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum KeyEffect {
+pub(crate) enum EffectOnValue {
     /// The general case: the command must read the key's current value.
     NeedsValue,
     /// The command overwrites the key, whatever its present value is.
@@ -75,7 +75,7 @@ pub(crate) enum KeyEffect {
     RemovesFields,
 }
 
-impl KeyEffect {
+impl EffectOnValue {
     /// Returns the effect of `SET`, given the arguments after the key.
     pub(super) fn effect_of_set(args: &[Bytes]) -> Self {
         match args {
@@ -108,10 +108,10 @@ impl KeyEffect {
 
 impl KeyCommand {
     /// Returns a step that calls `apply` with `args`, the arguments after the key.
-    pub(crate) fn new(apply: CommandFn, args: Argv, writes: bool, effect: KeyEffect) -> Self {
+    pub(crate) fn new(apply: CommandFn, args: Argv, writes: bool, effect: EffectOnValue) -> Self {
         Self {
             cost_bytes: argv_memory_bytes(&args),
-            action: KeyAction::Builtin(apply, args),
+            action: KeyCommandKind::Builtin(apply, args),
             writes,
             effect,
             wraps_reply: false,
@@ -125,9 +125,9 @@ impl KeyCommand {
     pub fn causal_put(value: Bytes, context: Option<Bytes>) -> Self {
         Self {
             cost_bytes: 0,
-            action: KeyAction::CausalPut(Box::new(CausalPut { value, context })),
+            action: KeyCommandKind::CausalPut(Box::new(CausalPut { value, context })),
             writes: true,
-            effect: KeyEffect::NeedsValue,
+            effect: EffectOnValue::NeedsValue,
             wraps_reply: false,
             repeats_elements: false,
         }
@@ -136,15 +136,15 @@ impl KeyCommand {
     /// Returns the arguments after the key. Empty unless this is a built-in command.
     pub(crate) fn arguments(&self) -> &[Bytes] {
         match &self.action {
-            KeyAction::Builtin(_, args) => args,
-            KeyAction::Custom(_) | KeyAction::CausalPut(_) => &[],
+            KeyCommandKind::Builtin(_, args) => args,
+            KeyCommandKind::Custom(_) | KeyCommandKind::CausalPut(_) => &[],
         }
     }
 
     pub(crate) fn as_causal_put(&self) -> Option<&CausalPut> {
         match &self.action {
-            KeyAction::CausalPut(put) => Some(put),
-            KeyAction::Builtin(..) | KeyAction::Custom(_) => None,
+            KeyCommandKind::CausalPut(put) => Some(put),
+            KeyCommandKind::Builtin(..) | KeyCommandKind::Custom(_) => None,
         }
     }
 
@@ -153,12 +153,12 @@ impl KeyCommand {
     pub fn from_closure(
         writes: bool,
         bytes: usize,
-        function: impl Fn(&mut KeyState, &mut Env) -> Reply + Send + Sync + 'static,
+        function: impl Fn(&mut KeyState, &mut CommandEnv) -> Reply + Send + Sync + 'static,
     ) -> Self {
         Self {
-            action: KeyAction::Custom(Arc::new(function)),
+            action: KeyCommandKind::Custom(Arc::new(function)),
             writes,
-            effect: KeyEffect::NeedsValue,
+            effect: EffectOnValue::NeedsValue,
             cost_bytes: bytes,
             wraps_reply: false,
             repeats_elements: false,
@@ -179,18 +179,20 @@ impl KeyCommand {
             let Some(value) = Value::decode(&stored) else {
                 return Reply::error("the source looks like a collection, but is corrupt");
             };
-            entry.set_value(value);
+            entry.replace_value_keep_expiry(value);
             entry.expires_at_ms = expires_at_ms;
             Reply::from_bool(true)
         })
     }
 
     /// Applies the command to the key's state, and returns its reply.
-    pub fn run(&self, entry: &mut KeyState, env: &mut Env) -> Reply {
+    pub fn run(&self, entry: &mut KeyState, env: &mut CommandEnv) -> Reply {
         let result = match &self.action {
-            KeyAction::Builtin(apply, args) => apply(entry, args, env),
-            KeyAction::Custom(function) => Ok(function(entry, env)),
-            KeyAction::CausalPut(_) => Err(Reply::error("a put with a context must run alone")),
+            KeyCommandKind::Builtin(apply, args) => apply(entry, args, env),
+            KeyCommandKind::Custom(function) => Ok(function(entry, env)),
+            KeyCommandKind::CausalPut(_) => {
+                Err(Reply::error("a put with a context must run alone"))
+            }
         };
         // Apply the bucket's default TTL now, not in the node, so that later commands of the batch see it.
         if entry.changed && entry.value.is_some() && entry.expires_at_ms.is_none() {

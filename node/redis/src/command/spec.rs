@@ -5,8 +5,8 @@
 use bytes::Bytes;
 
 use super::{
-    handler_kinds::{ArgSplit, Handler, SortedBucketSupport},
-    key_command::{KeyCommand, KeyEffect},
+    handler_kinds::{ArgumentGrouping, CommandHandler, SortedBucketSupport},
+    key_command::{EffectOnValue, KeyCommand},
     multi_key_replies::ReplyCombiner,
 };
 use crate::{
@@ -21,25 +21,25 @@ pub struct CommandSpec {
     pub name: &'static str,
     /// The number of words including the name, as in Redis. A negative number -n means at least n.
     pub arity: i32,
-    pub(super) flags: &'static [Flag],
+    pub(super) flags: &'static [CommandFlag],
     /// Which arguments are keys.
     pub keys: KeyPositions,
     /// The resource that the user needs access to: write access if the command may write, else read access.
-    pub scope: AccessScope,
+    pub scope: PermissionScope,
     /// How the command is executed.
-    pub handler: Handler,
-    /// How a [`Handler::Key`] command is executed in a sorted bucket.
+    pub handler: CommandHandler,
+    /// How a [`CommandHandler::Key`] command is executed in a sorted bucket.
     pub sorted_support: SortedBucketSupport,
-    pub(crate) cost: CostModel,
-    /// Derives the command's [`KeyEffect`] from the arguments after the key.
-    pub(super) effect: fn(&[Bytes]) -> KeyEffect,
+    pub(crate) cost: CpuCostModel,
+    /// Derives the command's [`EffectOnValue`] from the arguments after the key.
+    pub(super) effect: fn(&[Bytes]) -> EffectOnValue,
     /// The row that applies instead if the source and the destination are the same key.
     pub(super) if_same_key: Option<&'static Self>,
 }
 
 /// A property of a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Flag {
+pub enum CommandFlag {
     /// The command may write.
     Write,
     /// The command may write even in a counter bucket.
@@ -64,7 +64,7 @@ pub enum Flag {
 
 /// The resource for which a command requires permission.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum AccessScope {
+pub enum PermissionScope {
     /// Every user may run the command, because it accesses neither data nor pub/sub messages.
     Public,
     /// The selected database.
@@ -86,7 +86,7 @@ pub enum AccessScope {
 
 /// How a command's CPU cost scales, beyond the size of its arguments and of the stored value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum CostModel {
+pub(crate) enum CpuCostModel {
     /// The cost is linear in the size of the arguments and the value.
     Linear,
     /// The cost grows with the number of bits in the value, as in `BITCOUNT`.
@@ -118,14 +118,14 @@ pub enum KeyPositions {
 impl CommandSpec {
     /// True if the command has this flag.
     #[must_use]
-    pub fn has_flag(&self, flag: Flag) -> bool {
+    pub fn has_flag(&self, flag: CommandFlag) -> bool {
         self.flags.contains(&flag)
     }
 
     /// True if the command may write.
     #[must_use]
     pub fn may_write(&self) -> bool {
-        self.has_flag(Flag::Write)
+        self.has_flag(CommandFlag::Write)
     }
 
     /// True if a call may have this many words, including the name.
@@ -141,7 +141,7 @@ impl CommandSpec {
 
     /// Returns the keys of a call. `None` if it states an invalid number of keys.
     #[must_use]
-    pub fn keys_of<'a>(
+    pub fn extract_keys<'a>(
         &self,
         argv: &'a [Bytes],
     ) -> Option<impl Iterator<Item = &'a Bytes> + use<'a>> {
@@ -162,27 +162,29 @@ impl CommandSpec {
 
     /// Returns the call's key if the whole call can run in that one key's queue, and `None` otherwise.
     #[must_use]
-    pub fn single_queue_key<'a>(&self, argv: &'a [Bytes]) -> Option<&'a Bytes> {
-        let mut keys = self.keys_of(argv)?;
+    pub fn key_if_single_key_call<'a>(&self, argv: &'a [Bytes]) -> Option<&'a Bytes> {
+        let mut keys = self.extract_keys(argv)?;
         let first = keys.next()?;
         match self.handler {
-            Handler::Key(_, ArgSplit::One) | Handler::Script(_) => Some(first),
-            Handler::Key(_, ArgSplit::Each(..)) | Handler::Pop(_) => {
+            CommandHandler::Key(_, ArgumentGrouping::One) | CommandHandler::Script(_) => {
+                Some(first)
+            }
+            CommandHandler::Key(_, ArgumentGrouping::Each(..)) | CommandHandler::Pop(_) => {
                 keys.next().is_none().then_some(first)
             }
-            Handler::Exec
-            | Handler::Subscription(_)
-            | Handler::Keyspace(_)
-            | Handler::Server(_)
-            | Handler::CrossKey => None,
+            CommandHandler::Exec
+            | CommandHandler::Subscription(_)
+            | CommandHandler::Keyspace(_)
+            | CommandHandler::Server(_)
+            | CommandHandler::CrossKey => None,
         }
     }
 
     /// Builds the [`KeyCommand`] for a single-key call, given the arguments after the key. It produces the
-    /// call's complete reply. `None` unless the handler is a [`Handler::Key`].
+    /// call's complete reply. `None` unless the handler is a [`CommandHandler::Key`].
     #[must_use]
     pub fn to_key_command(&self, args: &[Bytes]) -> Option<KeyCommand> {
-        let Handler::Key(apply, split) = self.handler else {
+        let CommandHandler::Key(apply, split) = self.handler else {
             return None;
         };
         let mut step = self.partial_key_command(apply, args.to_vec());
@@ -194,11 +196,11 @@ impl CommandSpec {
     pub(crate) fn partial_key_command(&self, apply: CommandFn, args: Argv) -> KeyCommand {
         let effect = (self.effect)(&args);
         let mut step = KeyCommand::new(apply, args, self.may_write(), effect);
-        step.repeats_elements = self.cost == CostModel::Count;
+        step.repeats_elements = self.cost == CpuCostModel::Count;
         match self.cost {
-            CostModel::Linear | CostModel::Bits => {}
+            CpuCostModel::Linear | CpuCostModel::Bits => {}
             // A short argument can cause any amount of work, so assume the worst case.
-            CostModel::Offset | CostModel::Count | CostModel::Pattern => {
+            CpuCostModel::Offset | CpuCostModel::Count | CpuCostModel::Pattern => {
                 step.cost_bytes = ARGUMENT_BYTES_MAX;
             }
         }

@@ -9,7 +9,7 @@ use std::{
 
 use bytes::Bytes;
 
-use super::wrong_type;
+use super::wrong_type_error;
 use crate::{
     resp::Reply,
     value::{KeyState, Value},
@@ -56,7 +56,7 @@ collection!(List, VecDeque<Bytes>);
 pub(super) fn borrow_as<T: Collection>(entry: &KeyState) -> Result<Cow<'_, T>, Reply> {
     match &entry.value {
         None => Ok(Cow::default()),
-        Some(value) => T::of(value).map(Cow::Borrowed).ok_or_else(wrong_type),
+        Some(value) => T::of(value).map(Cow::Borrowed).ok_or_else(wrong_type_error),
     }
 }
 
@@ -71,7 +71,7 @@ pub(super) struct EditGuard<'a, T: Collection> {
 pub(super) fn edit_as<T: Collection>(entry: &mut KeyState) -> Result<EditGuard<'_, T>, Reply> {
     let contents = match &mut entry.value {
         None => T::default(),
-        Some(value) => take(T::of_mut(value).ok_or_else(wrong_type)?),
+        Some(value) => take(T::of_mut(value).ok_or_else(wrong_type_error)?),
     };
     let entry = Some(entry);
     Ok(EditGuard { entry, contents })
@@ -80,7 +80,7 @@ pub(super) fn edit_as<T: Collection>(entry: &mut KeyState) -> Result<EditGuard<'
 impl<T: Collection> EditGuard<'_, T> {
     pub(super) fn commit_edit(mut self) {
         if let Some(entry) = self.entry.take() {
-            entry.set_value(take(&mut self.contents).into_value());
+            entry.replace_value_keep_expiry(take(&mut self.contents).into_value());
         }
     }
 }

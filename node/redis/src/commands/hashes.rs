@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::{
-    Args, CmdResult, Env, add_decimals,
+    Args, CmdResult, CommandEnv, add_decimals,
     collection_access::{borrow_as, edit_as},
-    integer_at, is_keyword, parse_float, parse_integer, pick_random_elements, scan_reply,
+    integer_arg_at, is_keyword, parse_float, parse_integer, pick_random_elements, scan_reply,
     syntax_error,
 };
 use crate::{resp::Reply, value::KeyState};
@@ -28,28 +28,28 @@ fn set_fields(entry: &mut KeyState, pairs: Args<'_>, name: &str) -> Result<usize
     Ok(new)
 }
 
-pub(crate) fn hset(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+pub(crate) fn hset(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     set_fields(entry, args, "hset").map(Reply::from_count)
 }
 
-pub(crate) fn hmset(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+pub(crate) fn hmset(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     set_fields(entry, args, "hmset").map(|_| Reply::OK)
 }
 
-pub(crate) fn hsetnx(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+pub(crate) fn hsetnx(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     if borrow_as::<Fields>(entry)?.contains_key(&args[0]) {
         return Ok(Reply::from_bool(false));
     }
     set_fields(entry, args, "hsetnx").map(Reply::from_count)
 }
 
-pub(crate) fn hget(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+pub(crate) fn hget(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     Ok(Reply::bulk_or_nil(
         borrow_as::<Fields>(entry)?.get(&args[0]),
     ))
 }
 
-pub(crate) fn hmget(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+pub(crate) fn hmget(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     let fields = borrow_as::<Fields>(entry)?;
     let values = args
         .iter()
@@ -57,25 +57,25 @@ pub(crate) fn hmget(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdRes
     Ok(Reply::Array(values.collect()))
 }
 
-pub(crate) fn hgetall(entry: &mut KeyState, _: Args<'_>, _: &mut Env) -> CmdResult {
+pub(crate) fn hgetall(entry: &mut KeyState, _: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     let pairs = borrow_as::<Fields>(entry)?.into_owned().into_iter();
     let pairs = pairs.map(|(field, value)| (Reply::Bulk(field), Reply::Bulk(value)));
     Ok(Reply::Map(pairs.collect()))
 }
 
-pub(crate) fn hkeys(entry: &mut KeyState, _: Args<'_>, _: &mut Env) -> CmdResult {
+pub(crate) fn hkeys(entry: &mut KeyState, _: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     Ok(Reply::bulk_array(borrow_as::<Fields>(entry)?.keys()))
 }
 
-pub(crate) fn hvals(entry: &mut KeyState, _: Args<'_>, _: &mut Env) -> CmdResult {
+pub(crate) fn hvals(entry: &mut KeyState, _: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     Ok(Reply::bulk_array(borrow_as::<Fields>(entry)?.values()))
 }
 
-pub(crate) fn hlen(entry: &mut KeyState, _: Args<'_>, _: &mut Env) -> CmdResult {
+pub(crate) fn hlen(entry: &mut KeyState, _: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     Ok(Reply::from_count(borrow_as::<Fields>(entry)?.len()))
 }
 
-pub(crate) fn hstrlen(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+pub(crate) fn hstrlen(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     Ok(Reply::from_count(
         borrow_as::<Fields>(entry)?
             .get(&args[0])
@@ -83,13 +83,13 @@ pub(crate) fn hstrlen(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdR
     ))
 }
 
-pub(crate) fn hexists(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+pub(crate) fn hexists(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     Ok(Reply::from_bool(
         borrow_as::<Fields>(entry)?.contains_key(&args[0]),
     ))
 }
 
-pub(crate) fn hdel(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+pub(crate) fn hdel(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     let mut fields = edit_as::<Fields>(entry)?;
     let removed = args.iter().filter(|field| fields.remove(*field).is_some());
     let removed = removed.count();
@@ -99,8 +99,8 @@ pub(crate) fn hdel(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResu
     Ok(Reply::from_count(removed))
 }
 
-pub(crate) fn hincrby(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
-    let by = integer_at(args, 1)?;
+pub(crate) fn hincrby(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
+    let by = integer_arg_at(args, 1)?;
     let mut fields = edit_as::<Fields>(entry)?;
     let current = fields.get(&args[0]);
     let current = current.map_or(Some(0), |current| parse_integer(current));
@@ -112,7 +112,7 @@ pub(crate) fn hincrby(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdR
     Ok(Reply::Integer(sum))
 }
 
-pub(crate) fn hincrbyfloat(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+pub(crate) fn hincrbyfloat(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     if parse_float(&args[1]).is_some_and(f64::is_infinite) {
         return Err(Reply::error("value is NaN or Infinity"));
     }
@@ -123,7 +123,7 @@ pub(crate) fn hincrbyfloat(entry: &mut KeyState, args: Args<'_>, _: &mut Env) ->
     Ok(Reply::Bulk(sum))
 }
 
-pub(crate) fn hrandfield(entry: &mut KeyState, args: Args<'_>, env: &mut Env) -> CmdResult {
+pub(crate) fn hrandfield(entry: &mut KeyState, args: Args<'_>, env: &mut CommandEnv) -> CmdResult {
     let all: Vec<(Bytes, Bytes)> = borrow_as::<Fields>(entry)?
         .into_owned()
         .into_iter()
@@ -137,7 +137,7 @@ pub(crate) fn hrandfield(entry: &mut KeyState, args: Args<'_>, env: &mut Env) ->
         [_, option] if is_keyword(option, "withvalues") => true,
         _ => return Err(syntax_error()),
     };
-    let drawn = pick_random_elements(all, integer_at(args, 0)?, env)?.into_iter();
+    let drawn = pick_random_elements(all, integer_arg_at(args, 0)?, env)?.into_iter();
     Ok(if with_values {
         let pairs = drawn.map(|(field, value)| (Reply::Bulk(field), Reply::Bulk(value)));
         Reply::Pairs(pairs.collect())
@@ -146,7 +146,7 @@ pub(crate) fn hrandfield(entry: &mut KeyState, args: Args<'_>, env: &mut Env) ->
     })
 }
 
-pub(crate) fn hscan(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+pub(crate) fn hscan(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     let pairs = borrow_as::<Fields>(entry)?.into_owned().into_iter();
     scan_reply(
         args,

@@ -4,7 +4,7 @@ use std::slice::Iter;
 
 use bytes::Bytes;
 
-use super::{Args, CmdResult, Env, integer_arg, integer_at, is_keyword, syntax_error};
+use super::{Args, CmdResult, CommandEnv, integer_arg, integer_arg_at, is_keyword, syntax_error};
 use crate::{
     resp::Reply,
     value::{KeyState, Value},
@@ -30,7 +30,7 @@ impl ExpiryOption {
         option: &Bytes,
         args: &mut Iter<'_, Bytes>,
         command: &str,
-        env: &Env,
+        env: &CommandEnv,
     ) -> Result<bool, Reply> {
         let units = [
             ("ex", 1_000, true),
@@ -47,7 +47,7 @@ impl ExpiryOption {
         let time = integer_arg(args.next().ok_or_else(syntax_error)?)?;
         let base = if is_relative { env.now_ms()? } else { 0 };
         let at = (time > 0)
-            .then(|| absolute_ms(time, factor, base))
+            .then(|| absolute_expiry_ms(time, factor, base))
             .flatten();
         let invalid = || Reply::error(&format!("invalid expire time in '{command}' command"));
         self.0 = Some(at.ok_or_else(invalid)?);
@@ -56,21 +56,21 @@ impl ExpiryOption {
 }
 
 /// Returns `base + time * factor` in Unix milliseconds, or `None` if that overflows 63 bits.
-fn absolute_ms(time: i64, factor: i64, base: u64) -> Option<u64> {
+fn absolute_expiry_ms(time: i64, factor: i64, base: u64) -> Option<u64> {
     let base = i64::try_from(base).ok()?;
     let at = time.checked_mul(factor)?.checked_add(base)?;
     Some(u64::try_from(at).unwrap_or(0))
 }
 
-pub(crate) fn del(entry: &mut KeyState, _: Args<'_>, _: &mut Env) -> CmdResult {
+pub(crate) fn del(entry: &mut KeyState, _: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     Ok(Reply::from_bool(entry.delete()))
 }
 
-pub(crate) fn exists(entry: &mut KeyState, _: Args<'_>, _: &mut Env) -> CmdResult {
+pub(crate) fn exists(entry: &mut KeyState, _: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     Ok(Reply::from_bool(entry.value.is_some()))
 }
 
-pub(crate) fn key_type(entry: &mut KeyState, _: Args<'_>, _: &mut Env) -> CmdResult {
+pub(crate) fn key_type(entry: &mut KeyState, _: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     Ok(Reply::Simple(
         entry.value.as_ref().map_or("none", Value::type_name),
     ))
@@ -79,16 +79,16 @@ pub(crate) fn key_type(entry: &mut KeyState, _: Args<'_>, _: &mut Env) -> CmdRes
 fn run_expire_command(
     entry: &mut KeyState,
     args: Args<'_>,
-    env: &Env,
+    env: &CommandEnv,
     name: &str,
     factor: i64,
     is_relative: bool,
 ) -> CmdResult {
-    let time = integer_at(args, 0)?;
+    let time = integer_arg_at(args, 0)?;
     let now_ms = env.now_ms()?;
     let base = if is_relative { now_ms } else { 0 };
     let invalid = || Reply::error(&format!("invalid expire time in '{name}' command"));
-    let at = absolute_ms(time, factor, base).ok_or_else(invalid)?;
+    let at = absolute_expiry_ms(time, factor, base).ok_or_else(invalid)?;
     let mut if_none = false;
     let mut if_some = false;
     let mut if_later = false;
@@ -132,19 +132,19 @@ fn run_expire_command(
     Ok(Reply::from_bool(true))
 }
 
-pub(crate) fn expire(entry: &mut KeyState, args: Args<'_>, env: &mut Env) -> CmdResult {
+pub(crate) fn expire(entry: &mut KeyState, args: Args<'_>, env: &mut CommandEnv) -> CmdResult {
     run_expire_command(entry, args, env, "expire", 1_000, true)
 }
 
-pub(crate) fn pexpire(entry: &mut KeyState, args: Args<'_>, env: &mut Env) -> CmdResult {
+pub(crate) fn pexpire(entry: &mut KeyState, args: Args<'_>, env: &mut CommandEnv) -> CmdResult {
     run_expire_command(entry, args, env, "pexpire", 1, true)
 }
 
-pub(crate) fn expireat(entry: &mut KeyState, args: Args<'_>, env: &mut Env) -> CmdResult {
+pub(crate) fn expireat(entry: &mut KeyState, args: Args<'_>, env: &mut CommandEnv) -> CmdResult {
     run_expire_command(entry, args, env, "expireat", 1_000, false)
 }
 
-pub(crate) fn pexpireat(entry: &mut KeyState, args: Args<'_>, env: &mut Env) -> CmdResult {
+pub(crate) fn pexpireat(entry: &mut KeyState, args: Args<'_>, env: &mut CommandEnv) -> CmdResult {
     run_expire_command(entry, args, env, "pexpireat", 1, false)
 }
 
@@ -159,25 +159,25 @@ fn expiry_reply(entry: &KeyState, time: impl Fn(u64) -> u64) -> CmdResult {
     Ok(Reply::Integer(number))
 }
 
-pub(crate) fn ttl(entry: &mut KeyState, _: Args<'_>, env: &mut Env) -> CmdResult {
+pub(crate) fn ttl(entry: &mut KeyState, _: Args<'_>, env: &mut CommandEnv) -> CmdResult {
     let now_ms = env.now_ms()?;
     expiry_reply(entry, |at| (at.saturating_sub(now_ms) + 500) / 1_000)
 }
 
-pub(crate) fn pttl(entry: &mut KeyState, _: Args<'_>, env: &mut Env) -> CmdResult {
+pub(crate) fn pttl(entry: &mut KeyState, _: Args<'_>, env: &mut CommandEnv) -> CmdResult {
     let now_ms = env.now_ms()?;
     expiry_reply(entry, |at| at.saturating_sub(now_ms))
 }
 
-pub(crate) fn expiretime(entry: &mut KeyState, _: Args<'_>, _: &mut Env) -> CmdResult {
+pub(crate) fn expiretime(entry: &mut KeyState, _: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     expiry_reply(entry, |at| at / 1_000)
 }
 
-pub(crate) fn pexpiretime(entry: &mut KeyState, _: Args<'_>, _: &mut Env) -> CmdResult {
+pub(crate) fn pexpiretime(entry: &mut KeyState, _: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     expiry_reply(entry, |at| at)
 }
 
-pub(crate) fn persist(entry: &mut KeyState, _: Args<'_>, _: &mut Env) -> CmdResult {
+pub(crate) fn persist(entry: &mut KeyState, _: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     let had_expiry = entry.value.is_some() && entry.expires_at_ms.take().is_some();
     entry.changed |= had_expiry;
     Ok(Reply::from_bool(had_expiry))

@@ -5,9 +5,10 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 
 use super::{
-    Args, CmdResult, Env,
+    Args, CmdResult, CommandEnv,
     collection_access::{borrow_as, edit_as},
-    index_range, integer_arg, integer_at, is_keyword, optional_count, syntax_error,
+    integer_arg, integer_arg_at, is_keyword, parse_optional_count, resolve_index_range,
+    syntax_error,
 };
 use crate::{
     resp::Reply,
@@ -17,12 +18,12 @@ use crate::{
 type Elements = VecDeque<Bytes>;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Side {
+enum ListEnd {
     Left,
     Right,
 }
 
-impl Side {
+impl ListEnd {
     fn parse(word: &Bytes) -> Result<Self, Reply> {
         let sides = [("left", Self::Left), ("right", Self::Right)];
         let named = sides.into_iter().find(|(name, _)| is_keyword(word, name));
@@ -53,7 +54,7 @@ fn resolve_index(index: i64, len: usize) -> Option<usize> {
         .filter(|position| *position < len)
 }
 
-fn push(entry: &mut KeyState, items: Args<'_>, side: Side) -> CmdResult {
+fn push(entry: &mut KeyState, items: Args<'_>, side: ListEnd) -> CmdResult {
     let mut elements = edit_as::<Elements>(entry)?;
     for item in items {
         side.push(&mut elements, item.clone());
@@ -63,35 +64,39 @@ fn push(entry: &mut KeyState, items: Args<'_>, side: Side) -> CmdResult {
     Ok(Reply::from_count(length))
 }
 
-fn push_if_exists(entry: &mut KeyState, items: Args<'_>, side: Side) -> CmdResult {
+fn push_if_exists(entry: &mut KeyState, items: Args<'_>, side: ListEnd) -> CmdResult {
     if entry.value.is_none() {
         return Ok(Reply::from_count(0));
     }
     push(entry, items, side)
 }
 
-pub(crate) fn lpush(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
-    push(entry, args, Side::Left)
+pub(crate) fn lpush(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
+    push(entry, args, ListEnd::Left)
 }
 
-pub(crate) fn rpush(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
-    push(entry, args, Side::Right)
+pub(crate) fn rpush(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
+    push(entry, args, ListEnd::Right)
 }
 
-pub(crate) fn lpushx(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
-    push_if_exists(entry, args, Side::Left)
+pub(crate) fn lpushx(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
+    push_if_exists(entry, args, ListEnd::Left)
 }
 
-pub(crate) fn rpushx(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
-    push_if_exists(entry, args, Side::Right)
+pub(crate) fn rpushx(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
+    push_if_exists(entry, args, ListEnd::Right)
 }
 
-fn pop(entry: &mut KeyState, args: Args<'_>, side: Side) -> CmdResult {
+fn pop(entry: &mut KeyState, args: Args<'_>, side: ListEnd) -> CmdResult {
     if args.len() > 1 {
-        let name = if side == Side::Left { "lpop" } else { "rpop" };
+        let name = if side == ListEnd::Left {
+            "lpop"
+        } else {
+            "rpop"
+        };
         return Err(Reply::wrong_arity(name));
     }
-    let count = optional_count(args)?;
+    let count = parse_optional_count(args)?;
     let mut elements = edit_as::<Elements>(entry)?;
     if elements.is_empty() {
         return Ok(count.map_or(Reply::Nil, |_| Reply::NilArray));
@@ -107,16 +112,16 @@ fn pop(entry: &mut KeyState, args: Args<'_>, side: Side) -> CmdResult {
     Ok(Reply::bulk_array(&taken))
 }
 
-pub(crate) fn lpop(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
-    pop(entry, args, Side::Left)
+pub(crate) fn lpop(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
+    pop(entry, args, ListEnd::Left)
 }
 
-pub(crate) fn rpop(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
-    pop(entry, args, Side::Right)
+pub(crate) fn rpop(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
+    pop(entry, args, ListEnd::Right)
 }
 
 /// Pops an element from one end of a list, and pushes it onto an end of the same list.
-fn rotate(entry: &mut KeyState, from: Side, to: Side) -> CmdResult {
+fn move_within_list(entry: &mut KeyState, from: ListEnd, to: ListEnd) -> CmdResult {
     let mut elements = edit_as::<Elements>(entry)?;
     let Some(element) = from.pop(&mut elements) else {
         return Ok(Reply::Nil);
@@ -127,20 +132,20 @@ fn rotate(entry: &mut KeyState, from: Side, to: Side) -> CmdResult {
 }
 
 /// `LMOVE` within one list. The first argument is the destination, which equals the key.
-pub(crate) fn lmove(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
-    rotate(entry, Side::parse(&args[1])?, Side::parse(&args[2])?)
+pub(crate) fn lmove(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
+    move_within_list(entry, ListEnd::parse(&args[1])?, ListEnd::parse(&args[2])?)
 }
 
-pub(crate) fn rpoplpush(entry: &mut KeyState, _: Args<'_>, _: &mut Env) -> CmdResult {
-    rotate(entry, Side::Right, Side::Left)
+pub(crate) fn rpoplpush(entry: &mut KeyState, _: Args<'_>, _: &mut CommandEnv) -> CmdResult {
+    move_within_list(entry, ListEnd::Right, ListEnd::Left)
 }
 
-pub(crate) fn llen(entry: &mut KeyState, _: Args<'_>, _: &mut Env) -> CmdResult {
+pub(crate) fn llen(entry: &mut KeyState, _: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     Ok(Reply::from_count(borrow_as::<Elements>(entry)?.len()))
 }
 
-pub(crate) fn lindex(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
-    let index = integer_at(args, 0)?;
+pub(crate) fn lindex(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
+    let index = integer_arg_at(args, 0)?;
     let elements = borrow_as::<Elements>(entry)?;
     let position = resolve_index(index, elements.len());
     Ok(Reply::bulk_or_nil(
@@ -148,41 +153,41 @@ pub(crate) fn lindex(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdRe
     ))
 }
 
-pub(crate) fn lrange(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
-    let start = integer_at(args, 0)?;
-    let end = integer_at(args, 1)?;
+pub(crate) fn lrange(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
+    let start = integer_arg_at(args, 0)?;
+    let end = integer_arg_at(args, 1)?;
     let elements = borrow_as::<Elements>(entry)?;
-    Ok(Reply::bulk_array(elements.range(index_range(
+    Ok(Reply::bulk_array(elements.range(resolve_index_range(
         start,
         end,
         elements.len(),
     ))))
 }
 
-pub(crate) fn ltrim(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
-    let start = integer_at(args, 0)?;
-    let end = integer_at(args, 1)?;
+pub(crate) fn ltrim(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
+    let start = integer_arg_at(args, 0)?;
+    let end = integer_arg_at(args, 1)?;
     let elements = borrow_as::<Elements>(entry)?;
-    let kept = index_range(start, end, elements.len());
+    let kept = resolve_index_range(start, end, elements.len());
     if kept.len() < elements.len() {
-        entry.set_value(Value::List(elements.range(kept).cloned().collect()));
+        entry.replace_value_keep_expiry(Value::List(elements.range(kept).cloned().collect()));
     }
     Ok(Reply::OK)
 }
 
-pub(crate) fn lset(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+pub(crate) fn lset(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     let mut elements = edit_as::<Elements>(entry)?;
     if elements.is_empty() {
         return Err(Reply::error("no such key"));
     }
-    let position = resolve_index(integer_at(args, 0)?, elements.len());
+    let position = resolve_index(integer_arg_at(args, 0)?, elements.len());
     let position = position.ok_or_else(|| Reply::error("index out of range"))?;
     elements[position] = args[1].clone();
     elements.commit_edit();
     Ok(Reply::OK)
 }
 
-pub(crate) fn linsert(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+pub(crate) fn linsert(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     let after = is_keyword(&args[0], "after");
     if !after && !is_keyword(&args[0], "before") {
         return Err(syntax_error());
@@ -200,8 +205,8 @@ pub(crate) fn linsert(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdR
     Ok(Reply::from_count(length))
 }
 
-pub(crate) fn lrem(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
-    let count = integer_at(args, 0)?;
+pub(crate) fn lrem(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
+    let count = integer_arg_at(args, 0)?;
     let mut elements = edit_as::<Elements>(entry)?;
     let max = match usize::try_from(count.unsigned_abs()) {
         Ok(0) | Err(_) => usize::MAX,
@@ -226,7 +231,7 @@ pub(crate) fn lrem(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResu
     Ok(Reply::from_count(removed))
 }
 
-pub(crate) fn lpos(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+pub(crate) fn lpos(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     let mut rank = 1;
     let mut count = None;
     let mut max = usize::MAX;
@@ -289,10 +294,10 @@ mod tests {
     fn negative_indices_count_from_end() {
         assert_eq!(resolve_index(-1, 3), Some(2));
         assert_eq!(resolve_index(-4, 3), None);
-        assert_eq!(index_range(-2, -1, 5), 3..5);
-        assert_eq!(index_range(1, 0, 5), 1..1);
-        assert_eq!(index_range(-100, 100, 5), 0..5);
-        assert_eq!(index_range(7, 9, 5), 5..5);
+        assert_eq!(resolve_index_range(-2, -1, 5), 3..5);
+        assert_eq!(resolve_index_range(1, 0, 5), 1..1);
+        assert_eq!(resolve_index_range(-100, 100, 5), 0..5);
+        assert_eq!(resolve_index_range(7, 9, 5), 5..5);
         assert_eq!(parse_integer(b"-0"), None);
     }
 }

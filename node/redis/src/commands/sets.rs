@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 use super::{
-    Args, CmdResult, Env,
+    Args, CmdResult, CommandEnv,
     collection_access::{borrow_as, edit_as},
-    integer_at, optional_count, pick_random_elements, scan_reply,
+    integer_arg_at, parse_optional_count, pick_random_elements, scan_reply,
 };
 use crate::{resp::Reply, value::KeyState};
 
@@ -17,7 +17,7 @@ fn bulk_replies(members: Members) -> Vec<Reply> {
     members.into_iter().map(Reply::Bulk).collect()
 }
 
-pub(crate) fn sadd(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+pub(crate) fn sadd(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     let mut members = edit_as::<Members>(entry)?;
     let before = members.len();
     members.extend(args.iter().cloned());
@@ -28,7 +28,7 @@ pub(crate) fn sadd(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResu
     Ok(Reply::from_count(new))
 }
 
-pub(crate) fn srem(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+pub(crate) fn srem(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     let mut members = edit_as::<Members>(entry)?;
     let removed = args.iter().filter(|member| members.remove(*member)).count();
     if removed > 0 {
@@ -37,23 +37,23 @@ pub(crate) fn srem(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResu
     Ok(Reply::from_count(removed))
 }
 
-pub(crate) fn smembers(entry: &mut KeyState, _: Args<'_>, _: &mut Env) -> CmdResult {
+pub(crate) fn smembers(entry: &mut KeyState, _: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     Ok(Reply::Set(bulk_replies(
         borrow_as::<Members>(entry)?.into_owned(),
     )))
 }
 
-pub(crate) fn scard(entry: &mut KeyState, _: Args<'_>, _: &mut Env) -> CmdResult {
+pub(crate) fn scard(entry: &mut KeyState, _: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     Ok(Reply::from_count(borrow_as::<Members>(entry)?.len()))
 }
 
-pub(crate) fn sismember(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+pub(crate) fn sismember(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     Ok(Reply::from_bool(
         borrow_as::<Members>(entry)?.contains(&args[0]),
     ))
 }
 
-pub(crate) fn smismember(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+pub(crate) fn smismember(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     let members = borrow_as::<Members>(entry)?;
     let flags = args
         .iter()
@@ -61,8 +61,8 @@ pub(crate) fn smismember(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> C
     Ok(Reply::Array(flags.collect()))
 }
 
-pub(crate) fn spop(entry: &mut KeyState, args: Args<'_>, env: &mut Env) -> CmdResult {
-    let count = optional_count(args)?;
+pub(crate) fn spop(entry: &mut KeyState, args: Args<'_>, env: &mut CommandEnv) -> CmdResult {
+    let count = parse_optional_count(args)?;
     let mut members = edit_as::<Members>(entry)?;
     let size = i64::try_from(count.unwrap_or(1)).unwrap_or(i64::MAX);
     let drawn = pick_random_elements(members.iter().cloned().collect(), size, env)?;
@@ -78,7 +78,7 @@ pub(crate) fn spop(entry: &mut KeyState, args: Args<'_>, env: &mut Env) -> CmdRe
     Ok(Reply::Set(drawn.into_iter().map(Reply::Bulk).collect()))
 }
 
-pub(crate) fn srandmember(entry: &mut KeyState, args: Args<'_>, env: &mut Env) -> CmdResult {
+pub(crate) fn srandmember(entry: &mut KeyState, args: Args<'_>, env: &mut CommandEnv) -> CmdResult {
     let all: Vec<Bytes> = borrow_as::<Members>(entry)?
         .into_owned()
         .into_iter()
@@ -90,12 +90,12 @@ pub(crate) fn srandmember(entry: &mut KeyState, args: Args<'_>, env: &mut Env) -
     }
     Ok(Reply::bulk_array(&pick_random_elements(
         all,
-        integer_at(args, 0)?,
+        integer_arg_at(args, 0)?,
         env,
     )?))
 }
 
-pub(crate) fn sscan(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+pub(crate) fn sscan(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     let members = borrow_as::<Members>(entry)?.into_owned().into_iter();
     scan_reply(args, members.map(|member| (member, None)))
 }

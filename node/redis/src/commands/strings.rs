@@ -3,8 +3,8 @@
 use bytes::{Bytes, BytesMut};
 
 use super::{
-    Args, CmdResult, Env, add_decimals, index_range, integer_arg, integer_at, is_keyword,
-    keys::ExpiryOption, parse_integer, syntax_error, wrong_type,
+    Args, CmdResult, CommandEnv, add_decimals, integer_arg, integer_arg_at, is_keyword,
+    keys::ExpiryOption, parse_integer, resolve_index_range, syntax_error, wrong_type_error,
 };
 use crate::{
     resp::{ARGUMENT_BYTES_MAX, Reply},
@@ -20,7 +20,9 @@ fn string_value(entry: &KeyState) -> Result<Option<&Bytes>, Reply> {
     match &entry.value {
         None => Ok(None),
         Some(Value::String(bytes)) => Ok(Some(bytes)),
-        Some(Value::Hash(_) | Value::Set(_) | Value::Zset(_) | Value::List(_)) => Err(wrong_type()),
+        Some(Value::Hash(_) | Value::Set(_) | Value::Zset(_) | Value::List(_)) => {
+            Err(wrong_type_error())
+        }
     }
 }
 
@@ -29,25 +31,25 @@ fn string_or_empty(entry: &KeyState) -> Result<Bytes, Reply> {
 }
 
 fn overwrite_and_clear_ttl(entry: &mut KeyState, value: &Bytes) {
-    entry.set_value(Value::String(value.clone()));
+    entry.replace_value_keep_expiry(Value::String(value.clone()));
     entry.expires_at_ms = None;
 }
 
-pub(crate) fn get(entry: &mut KeyState, _: Args<'_>, _: &mut Env) -> CmdResult {
+pub(crate) fn get(entry: &mut KeyState, _: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     Ok(Reply::bulk_or_nil(string_value(entry)?))
 }
 
 /// Reads a string for `MGET`: unlike in `GET`, a key that holds a collection counts as missing.
-pub(crate) fn get_or_nil(entry: &mut KeyState, _: Args<'_>, _: &mut Env) -> CmdResult {
+pub(crate) fn get_or_nil(entry: &mut KeyState, _: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     Ok(string_value(entry).map_or(Reply::Nil, Reply::bulk_or_nil))
 }
 
-pub(crate) fn set_plain(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+pub(crate) fn set_plain(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     overwrite_and_clear_ttl(entry, &args[0]);
     Ok(Reply::OK)
 }
 
-pub(crate) fn set(entry: &mut KeyState, args: Args<'_>, env: &mut Env) -> CmdResult {
+pub(crate) fn set(entry: &mut KeyState, args: Args<'_>, env: &mut CommandEnv) -> CmdResult {
     let mut expiry = ExpiryOption::default();
     let mut if_absent = false;
     let mut if_present = false;
@@ -88,7 +90,7 @@ pub(crate) fn set(entry: &mut KeyState, args: Args<'_>, env: &mut Env) -> CmdRes
     Ok(before.unwrap_or(Reply::OK))
 }
 
-pub(crate) fn setnx(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+pub(crate) fn setnx(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     let is_new = entry.value.is_none();
     if is_new {
         overwrite_and_clear_ttl(entry, &args[0]);
@@ -96,11 +98,11 @@ pub(crate) fn setnx(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdRes
     Ok(Reply::from_bool(is_new))
 }
 
-pub(crate) fn setex(entry: &mut KeyState, args: Args<'_>, env: &mut Env) -> CmdResult {
+pub(crate) fn setex(entry: &mut KeyState, args: Args<'_>, env: &mut CommandEnv) -> CmdResult {
     set_with_ttl(entry, args, "ex", "setex", env)
 }
 
-pub(crate) fn psetex(entry: &mut KeyState, args: Args<'_>, env: &mut Env) -> CmdResult {
+pub(crate) fn psetex(entry: &mut KeyState, args: Args<'_>, env: &mut CommandEnv) -> CmdResult {
     set_with_ttl(entry, args, "px", "psetex", env)
 }
 
@@ -109,7 +111,7 @@ fn set_with_ttl(
     args: Args<'_>,
     unit: &'static str,
     name: &str,
-    env: &Env,
+    env: &CommandEnv,
 ) -> CmdResult {
     let mut expiry = ExpiryOption::default();
     let unit = Bytes::from_static(unit.as_bytes());
@@ -119,24 +121,24 @@ fn set_with_ttl(
     Ok(Reply::OK)
 }
 
-pub(crate) fn getset(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+pub(crate) fn getset(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     let before = Reply::bulk_or_nil(string_value(entry)?);
     overwrite_and_clear_ttl(entry, &args[0]);
     Ok(before)
 }
 
-pub(crate) fn getdel(entry: &mut KeyState, _: Args<'_>, _: &mut Env) -> CmdResult {
+pub(crate) fn getdel(entry: &mut KeyState, _: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     let before = Reply::bulk_or_nil(string_value(entry)?);
     entry.delete();
     Ok(before)
 }
 
-pub(crate) fn delifeq(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+pub(crate) fn delifeq(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     let is_equal = string_value(entry)? == Some(&args[0]);
     Ok(Reply::from_bool(is_equal && entry.delete()))
 }
 
-pub(crate) fn getex(entry: &mut KeyState, args: Args<'_>, env: &mut Env) -> CmdResult {
+pub(crate) fn getex(entry: &mut KeyState, args: Args<'_>, env: &mut CommandEnv) -> CmdResult {
     let mut expiry = ExpiryOption::default();
     let mut persists = false;
     let mut options = args.iter();
@@ -154,34 +156,35 @@ pub(crate) fn getex(entry: &mut KeyState, args: Args<'_>, env: &mut Env) -> CmdR
     Ok(value)
 }
 
-pub(crate) fn append(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+pub(crate) fn append(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     let current = string_or_empty(entry)?;
     let length = current.len() + args[0].len();
     if length > ARGUMENT_BYTES_MAX {
         return Err(too_large_error());
     }
     if !args[0].is_empty() || entry.value.is_none() {
-        entry.set_value(Value::String([&current[..], &args[0][..]].concat().into()));
+        entry
+            .replace_value_keep_expiry(Value::String([&current[..], &args[0][..]].concat().into()));
     }
     Ok(Reply::from_count(length))
 }
 
-pub(crate) fn strlen(entry: &mut KeyState, _: Args<'_>, _: &mut Env) -> CmdResult {
+pub(crate) fn strlen(entry: &mut KeyState, _: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     Ok(Reply::from_count(string_or_empty(entry)?.len()))
 }
 
-/// Like [`index_range`], but an end before the start of the string means its first byte, as in `GETRANGE`.
+/// Like [`resolve_index_range`], but an end before the start of the string means its first byte, as in `GETRANGE`.
 fn substring_range(start: i64, end: i64, len: usize) -> std::ops::Range<usize> {
     if start < 0 && end < start {
         return 0..0;
     }
     let first = i64::try_from(len).unwrap_or(i64::MAX).wrapping_neg();
-    index_range(start, end.max(first), len)
+    resolve_index_range(start, end.max(first), len)
 }
 
-pub(crate) fn getrange(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
-    let start = integer_at(args, 0)?;
-    let end = integer_at(args, 1)?;
+pub(crate) fn getrange(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
+    let start = integer_arg_at(args, 0)?;
+    let end = integer_arg_at(args, 1)?;
     let current = string_or_empty(entry)?;
     Ok(Reply::Bulk(current.slice(substring_range(
         start,
@@ -190,8 +193,8 @@ pub(crate) fn getrange(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> Cmd
     ))))
 }
 
-pub(crate) fn setrange(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
-    let offset = usize::try_from(integer_at(args, 0)?);
+pub(crate) fn setrange(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
+    let offset = usize::try_from(integer_arg_at(args, 0)?);
     let offset = offset.map_err(|_| Reply::error("offset is out of range"))?;
     let current = string_or_empty(entry)?;
     if args[1].is_empty() {
@@ -205,7 +208,7 @@ pub(crate) fn setrange(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> Cmd
     current.resize(current.len().max(end), 0);
     current[offset..end].copy_from_slice(&args[1]);
     let length = current.len();
-    entry.set_value(Value::String(current.freeze()));
+    entry.replace_value_keep_expiry(Value::String(current.freeze()));
     Ok(Reply::from_count(length))
 }
 
@@ -213,33 +216,33 @@ fn increment_by(entry: &mut KeyState, by: i64) -> CmdResult {
     let current = string_value(entry)?.map_or(Ok(0), integer_arg)?;
     let sum = current.checked_add(by);
     let sum = sum.ok_or_else(|| Reply::error("increment or decrement would overflow"))?;
-    entry.set_value(Value::String(sum.to_string().into()));
+    entry.replace_value_keep_expiry(Value::String(sum.to_string().into()));
     Ok(Reply::Integer(sum))
 }
 
-pub(crate) fn incr(entry: &mut KeyState, _: Args<'_>, _: &mut Env) -> CmdResult {
+pub(crate) fn incr(entry: &mut KeyState, _: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     increment_by(entry, 1)
 }
 
-pub(crate) fn decr(entry: &mut KeyState, _: Args<'_>, _: &mut Env) -> CmdResult {
+pub(crate) fn decr(entry: &mut KeyState, _: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     increment_by(entry, -1)
 }
 
-pub(crate) fn incrby(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
-    increment_by(entry, integer_at(args, 0)?)
+pub(crate) fn incrby(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
+    increment_by(entry, integer_arg_at(args, 0)?)
 }
 
-pub(crate) fn decrby(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
-    let by = integer_at(args, 0)?.checked_neg();
+pub(crate) fn decrby(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
+    let by = integer_arg_at(args, 0)?.checked_neg();
     increment_by(
         entry,
         by.ok_or_else(|| Reply::error("decrement would overflow"))?,
     )
 }
 
-pub(crate) fn incrbyfloat(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+pub(crate) fn incrbyfloat(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     let sum = add_decimals(string_value(entry)?, &args[0], "value is not a valid float")?;
-    entry.set_value(Value::String(sum.clone()));
+    entry.replace_value_keep_expiry(Value::String(sum.clone()));
     Ok(Reply::Bulk(sum))
 }
 
@@ -249,7 +252,7 @@ fn parse_bit_offset(text: &Bytes) -> Result<usize, Reply> {
     offset.ok_or_else(|| Reply::error("bit offset is not an integer or out of range"))
 }
 
-pub(crate) fn setbit(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+pub(crate) fn setbit(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     let offset = parse_bit_offset(&args[0])?;
     let bit = match &args[1][..] {
         b"0" => 0,
@@ -266,18 +269,18 @@ pub(crate) fn setbit(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdRe
     current.resize(current.len().max(byte + 1), 0);
     let before = current[byte] >> shift & 1;
     current[byte] = current[byte] & !(1 << shift) | bit << shift;
-    entry.set_value(Value::String(current.freeze()));
+    entry.replace_value_keep_expiry(Value::String(current.freeze()));
     Ok(Reply::Integer(before.into()))
 }
 
-pub(crate) fn getbit(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+pub(crate) fn getbit(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     let offset = parse_bit_offset(&args[0])?;
     let current = string_or_empty(entry)?;
     let byte = current.get(offset / 8).copied().unwrap_or(0);
     Ok(Reply::Integer((byte >> (7 - offset % 8) & 1).into()))
 }
 
-pub(crate) fn bitcount(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+pub(crate) fn bitcount(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     let current = string_or_empty(entry)?;
     let ones = |bytes: &[u8]| {
         bytes
@@ -310,7 +313,7 @@ mod tests {
 
     fn run(apply: super::super::CommandFn, entry: &mut KeyState, args: &'static str) -> Reply {
         let args: Vec<Bytes> = args.split(' ').map(Bytes::from).collect();
-        apply(entry, &args, &mut Env::new(0)).unwrap_or_else(|error| error)
+        apply(entry, &args, &mut CommandEnv::new(0)).unwrap_or_else(|error| error)
     }
 
     #[test]
@@ -331,8 +334,8 @@ mod tests {
         assert_eq!(run(delifeq, entry, "b"), Reply::Integer(0));
         assert_eq!(run(delifeq, entry, "c"), Reply::Integer(1));
         assert_eq!(entry.value, None);
-        entry.set_value(Value::List([Bytes::from("a")].into()));
-        assert_eq!(run(set, entry, "b IFEQ a"), wrong_type());
-        assert_eq!(run(delifeq, entry, "a"), wrong_type());
+        entry.replace_value_keep_expiry(Value::List([Bytes::from("a")].into()));
+        assert_eq!(run(set, entry, "b IFEQ a"), wrong_type_error());
+        assert_eq!(run(delifeq, entry, "a"), wrong_type_error());
     }
 }

@@ -5,20 +5,20 @@ use std::{cmp::Ordering, collections::BTreeMap, ops::Range};
 use bytes::Bytes;
 
 use super::{
-    Args, CmdResult, Env,
+    Args, CmdResult, CommandEnv,
     collection_access::{borrow_as, edit_as},
-    index_range, integer_arg, integer_at, is_keyword, optional_count, parse_float,
-    pick_random_elements, scan_reply, syntax_error,
+    integer_arg, integer_arg_at, is_keyword, parse_float, parse_optional_count,
+    pick_random_elements, resolve_index_range, scan_reply, syntax_error,
 };
 use crate::{
     resp::Reply,
     value::{KeyState, Value},
 };
 
-type Scores = BTreeMap<Bytes, f64>;
+type ScoresByMember = BTreeMap<Bytes, f64>;
 type RankedMembers = Vec<(Bytes, f64)>;
 
-fn sorted_by_score(members: Scores) -> RankedMembers {
+fn sorted_by_score(members: ScoresByMember) -> RankedMembers {
     let mut all: RankedMembers = members.into_iter().collect();
     // -0 and 0 are the same score.
     all.sort_by(|a, b| {
@@ -64,7 +64,7 @@ impl ZaddOptions {
     }
 }
 
-pub(crate) fn zadd(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+pub(crate) fn zadd(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     let mut options = ZaddOptions::default();
     let mut counts_changes = false;
     let mut increments = false;
@@ -101,7 +101,7 @@ pub(crate) fn zadd(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResu
     }
     let scores = pairs.chunks_exact(2).map(|pair| parse_score(&pair[0]));
     let scores: Vec<f64> = scores.collect::<Result<_, _>>()?;
-    let mut members = edit_as::<Scores>(entry)?;
+    let mut members = edit_as::<ScoresByMember>(entry)?;
     let mut new = 0;
     let mut changed = 0;
     let mut last = None;
@@ -136,7 +136,7 @@ pub(crate) fn zadd(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResu
     }))
 }
 
-pub(crate) fn zincrby(entry: &mut KeyState, args: Args<'_>, env: &mut Env) -> CmdResult {
+pub(crate) fn zincrby(entry: &mut KeyState, args: Args<'_>, env: &mut CommandEnv) -> CmdResult {
     let words = [
         Bytes::from_static(b"incr"),
         args[0].clone(),
@@ -145,8 +145,8 @@ pub(crate) fn zincrby(entry: &mut KeyState, args: Args<'_>, env: &mut Env) -> Cm
     zadd(entry, &words, env)
 }
 
-pub(crate) fn zrem(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
-    let mut members = edit_as::<Scores>(entry)?;
+pub(crate) fn zrem(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
+    let mut members = edit_as::<ScoresByMember>(entry)?;
     let removed = args
         .iter()
         .filter(|member| members.remove(*member).is_some());
@@ -157,17 +157,17 @@ pub(crate) fn zrem(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResu
     Ok(Reply::from_count(removed))
 }
 
-pub(crate) fn zcard(entry: &mut KeyState, _: Args<'_>, _: &mut Env) -> CmdResult {
-    Ok(Reply::from_count(borrow_as::<Scores>(entry)?.len()))
+pub(crate) fn zcard(entry: &mut KeyState, _: Args<'_>, _: &mut CommandEnv) -> CmdResult {
+    Ok(Reply::from_count(borrow_as::<ScoresByMember>(entry)?.len()))
 }
 
-pub(crate) fn zscore(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
-    let score = borrow_as::<Scores>(entry)?.get(&args[0]).copied();
+pub(crate) fn zscore(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
+    let score = borrow_as::<ScoresByMember>(entry)?.get(&args[0]).copied();
     Ok(score.map_or(Reply::Nil, Reply::Double))
 }
 
-pub(crate) fn zmscore(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
-    let members = borrow_as::<Scores>(entry)?;
+pub(crate) fn zmscore(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
+    let members = borrow_as::<ScoresByMember>(entry)?;
     let score = |member| {
         members
             .get(member)
@@ -183,7 +183,7 @@ fn rank(entry: &KeyState, args: Args<'_>, reverse: bool) -> CmdResult {
         [_, option] if is_keyword(option, "withscore") => true,
         _ => return Err(syntax_error()),
     };
-    let all = sorted_by_score(borrow_as::<Scores>(entry)?.into_owned());
+    let all = sorted_by_score(borrow_as::<ScoresByMember>(entry)?.into_owned());
     let Some(at) = all.iter().position(|(member, _)| *member == args[0]) else {
         return Ok(if with_score {
             Reply::NilArray
@@ -198,11 +198,11 @@ fn rank(entry: &KeyState, args: Args<'_>, reverse: bool) -> CmdResult {
     Ok(rank)
 }
 
-pub(crate) fn zrank(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+pub(crate) fn zrank(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     rank(entry, args, false)
 }
 
-pub(crate) fn zrevrank(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+pub(crate) fn zrevrank(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     rank(entry, args, true)
 }
 
@@ -215,7 +215,7 @@ enum RangeBy {
 }
 
 /// Returns the indices of a range among the members in ascending order.
-fn resolve_range(
+fn bounds_to_index_range(
     all: &RankedMembers,
     by: RangeBy,
     min: &Bytes,
@@ -223,7 +223,11 @@ fn resolve_range(
 ) -> Result<Range<usize>, Reply> {
     let (start, end) = match by {
         RangeBy::Rank => {
-            return Ok(index_range(integer_arg(min)?, integer_arg(max)?, all.len()));
+            return Ok(resolve_index_range(
+                integer_arg(min)?,
+                integer_arg(max)?,
+                all.len(),
+            ));
         }
         RangeBy::Score => {
             let bound = |text: &Bytes| {
@@ -299,12 +303,12 @@ fn range_reply(
         let message = "syntax error, WITHSCORES not supported in combination with BYLEX";
         return Err(Reply::error(message));
     }
-    let mut all = sorted_by_score(borrow_as::<Scores>(entry)?.into_owned());
+    let mut all = sorted_by_score(borrow_as::<ScoresByMember>(entry)?.into_owned());
     let mut chosen = if by == RangeBy::Rank {
         if reverse {
             all.reverse();
         }
-        let indices = resolve_range(&all, by, &args[0], &args[1])?;
+        let indices = bounds_to_index_range(&all, by, &args[0], &args[1])?;
         all[indices].to_vec()
     } else {
         // In reverse, the first bound is the greater one.
@@ -313,7 +317,7 @@ fn range_reply(
         } else {
             (&args[0], &args[1])
         };
-        let indices = resolve_range(&all, by, min, max)?;
+        let indices = bounds_to_index_range(&all, by, min, max)?;
         let mut chosen = all[indices].to_vec();
         if reverse {
             chosen.reverse();
@@ -330,77 +334,97 @@ fn range_reply(
     Ok(members_reply(chosen, with_scores))
 }
 
-pub(crate) fn zrange(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+pub(crate) fn zrange(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     range_reply(entry, args, RangeBy::Rank, false, true)
 }
 
-pub(crate) fn zrevrange(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+pub(crate) fn zrevrange(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     range_reply(entry, args, RangeBy::Rank, true, false)
 }
 
-pub(crate) fn zrangebyscore(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+pub(crate) fn zrangebyscore(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     range_reply(entry, args, RangeBy::Score, false, false)
 }
 
-pub(crate) fn zrevrangebyscore(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+pub(crate) fn zrevrangebyscore(
+    entry: &mut KeyState,
+    args: Args<'_>,
+    _: &mut CommandEnv,
+) -> CmdResult {
     range_reply(entry, args, RangeBy::Score, true, false)
 }
 
-pub(crate) fn zrangebylex(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+pub(crate) fn zrangebylex(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     range_reply(entry, args, RangeBy::Lex, false, false)
 }
 
-pub(crate) fn zrevrangebylex(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+pub(crate) fn zrevrangebylex(
+    entry: &mut KeyState,
+    args: Args<'_>,
+    _: &mut CommandEnv,
+) -> CmdResult {
     range_reply(entry, args, RangeBy::Lex, true, false)
 }
 
 fn count_range(entry: &KeyState, args: Args<'_>, by: RangeBy) -> CmdResult {
-    let all = sorted_by_score(borrow_as::<Scores>(entry)?.into_owned());
+    let all = sorted_by_score(borrow_as::<ScoresByMember>(entry)?.into_owned());
     Ok(Reply::from_count(
-        resolve_range(&all, by, &args[0], &args[1])?.len(),
+        bounds_to_index_range(&all, by, &args[0], &args[1])?.len(),
     ))
 }
 
-pub(crate) fn zcount(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+pub(crate) fn zcount(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     count_range(entry, args, RangeBy::Score)
 }
 
-pub(crate) fn zlexcount(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+pub(crate) fn zlexcount(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     count_range(entry, args, RangeBy::Lex)
 }
 
 fn remove_range(entry: &mut KeyState, args: Args<'_>, by: RangeBy) -> CmdResult {
-    let mut all = sorted_by_score(borrow_as::<Scores>(entry)?.into_owned());
-    let indices = resolve_range(&all, by, &args[0], &args[1])?;
+    let mut all = sorted_by_score(borrow_as::<ScoresByMember>(entry)?.into_owned());
+    let indices = bounds_to_index_range(&all, by, &args[0], &args[1])?;
     let removed = all.drain(indices).count();
     if removed > 0 {
-        entry.set_value(Value::Zset(all.into_iter().collect()));
+        entry.replace_value_keep_expiry(Value::Zset(all.into_iter().collect()));
     }
     Ok(Reply::from_count(removed))
 }
 
-pub(crate) fn zremrangebyrank(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+pub(crate) fn zremrangebyrank(
+    entry: &mut KeyState,
+    args: Args<'_>,
+    _: &mut CommandEnv,
+) -> CmdResult {
     remove_range(entry, args, RangeBy::Rank)
 }
 
-pub(crate) fn zremrangebyscore(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+pub(crate) fn zremrangebyscore(
+    entry: &mut KeyState,
+    args: Args<'_>,
+    _: &mut CommandEnv,
+) -> CmdResult {
     remove_range(entry, args, RangeBy::Score)
 }
 
-pub(crate) fn zremrangebylex(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+pub(crate) fn zremrangebylex(
+    entry: &mut KeyState,
+    args: Args<'_>,
+    _: &mut CommandEnv,
+) -> CmdResult {
     remove_range(entry, args, RangeBy::Lex)
 }
 
 fn pop(entry: &mut KeyState, args: Args<'_>, greatest: bool) -> CmdResult {
-    let count = optional_count(args)?;
+    let count = parse_optional_count(args)?;
     let limit = count.unwrap_or(1);
-    let mut all = sorted_by_score(borrow_as::<Scores>(entry)?.into_owned());
+    let mut all = sorted_by_score(borrow_as::<ScoresByMember>(entry)?.into_owned());
     if greatest {
         all.reverse();
     }
     let taken: RankedMembers = all.drain(..limit.min(all.len())).collect();
     if !taken.is_empty() {
-        entry.set_value(Value::Zset(all.into_iter().collect()));
+        entry.replace_value_keep_expiry(Value::Zset(all.into_iter().collect()));
     }
     match (count, taken.first()) {
         (None, Some((member, score))) => {
@@ -411,16 +435,16 @@ fn pop(entry: &mut KeyState, args: Args<'_>, greatest: bool) -> CmdResult {
     }
 }
 
-pub(crate) fn zpopmin(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+pub(crate) fn zpopmin(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     pop(entry, args, false)
 }
 
-pub(crate) fn zpopmax(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
+pub(crate) fn zpopmax(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     pop(entry, args, true)
 }
 
-pub(crate) fn zrandmember(entry: &mut KeyState, args: Args<'_>, env: &mut Env) -> CmdResult {
-    let all = sorted_by_score(borrow_as::<Scores>(entry)?.into_owned());
+pub(crate) fn zrandmember(entry: &mut KeyState, args: Args<'_>, env: &mut CommandEnv) -> CmdResult {
+    let all = sorted_by_score(borrow_as::<ScoresByMember>(entry)?.into_owned());
     let with_scores = match args {
         [] => {
             let one = pick_random_elements(all, 1, env)?.pop();
@@ -431,13 +455,13 @@ pub(crate) fn zrandmember(entry: &mut KeyState, args: Args<'_>, env: &mut Env) -
         _ => return Err(syntax_error()),
     };
     Ok(members_reply(
-        pick_random_elements(all, integer_at(args, 0)?, env)?,
+        pick_random_elements(all, integer_arg_at(args, 0)?, env)?,
         with_scores,
     ))
 }
 
-pub(crate) fn zscan(entry: &mut KeyState, args: Args<'_>, _: &mut Env) -> CmdResult {
-    let members = borrow_as::<Scores>(entry)?.into_owned().into_iter();
+pub(crate) fn zscan(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
+    let members = borrow_as::<ScoresByMember>(entry)?.into_owned().into_iter();
     let score_reply = |score: f64| Reply::bulk_text(crate::resp::format_double(score));
     scan_reply(
         args,
@@ -455,7 +479,7 @@ mod tests {
             .map(|at| (Bytes::from(vec![b'a' + at]), f64::from(at)))
             .collect();
         let of = |by, min: &'static str, max: &'static str| {
-            resolve_range(
+            bounds_to_index_range(
                 &all,
                 by,
                 &Bytes::from_static(min.as_bytes()),

@@ -12,7 +12,7 @@ use proptest::prelude::*;
 use quorate_wire::{ErrorBody, Version};
 
 use super::*;
-use crate::{Deadline, command::lookup_and_check_arity, resp::Encoder};
+use crate::{ExecutionDeadline, command::lookup_and_check_arity, resp::Encoder};
 
 const VALUE_BYTES_MAX: usize = 10_000;
 
@@ -93,10 +93,10 @@ impl FakeStrongKey {
     }
 }
 
-fn job(waiter: usize, text: &str) -> Submission<usize> {
+fn job(waiter: usize, text: &str) -> AtomicCommandGroup<usize> {
     let words: Vec<Bytes> = text.split(' ').map(|word| word.to_owned().into()).collect();
     let command = lookup_and_check_arity(&words).unwrap();
-    Submission {
+    AtomicCommandGroup {
         waiter,
         steps: vec![command.to_key_command(&words[2..]).unwrap()],
         watched_version: None,
@@ -113,7 +113,7 @@ fn expiry_change_in_siblings_bucket_is_sent_as_renewal() {
     ] {
         let mut register = FakeStrongKey::default();
         run(&mut register, &["set k v ex 5"]);
-        let mut env = Env::new(1);
+        let mut env = CommandEnv::new(1);
         env.time_ms = Some(1_000);
         let mut queue = KeyQueue::new("redis".to_owned(), "k".into(), Mode::Siblings);
         queue.push(job(0, command));
@@ -131,7 +131,7 @@ fn expiry_change_in_siblings_bucket_is_sent_as_renewal() {
 fn causal_put_is_sent_alone_in_queue_order() {
     let mut queue = KeyQueue::new("redis".to_owned(), "k".into(), Mode::Strong);
     queue.push(job(0, "set k a"));
-    queue.push(Submission {
+    queue.push(AtomicCommandGroup {
         waiter: 1,
         steps: vec![KeyCommand::causal_put("b".into(), Some("seen".into()))],
         watched_version: None,
@@ -140,7 +140,7 @@ fn causal_put_is_sent_alone_in_queue_order() {
     let mut register = FakeStrongKey::default();
     let mut puts = Vec::new();
     let mut response = None;
-    while let Some(request) = queue.advance(response, &mut Env::new(1)).request {
+    while let Some(request) = queue.advance(response, &mut CommandEnv::new(1)).request {
         response = Some(register.respond(&request));
         if let Request::Put(put) = request {
             puts.push((put.value.unwrap(), put.context));
@@ -155,7 +155,7 @@ fn causal_put_is_sent_alone_in_queue_order() {
 
 /// Runs commands one after the other.
 fn run(register: &mut FakeStrongKey, commands: &[&str]) -> Vec<Reply> {
-    let mut env = Env::new(1);
+    let mut env = CommandEnv::new(1);
     env.time_ms = Some(1_000);
     let mut replies = Vec::new();
     for command in commands {
@@ -176,7 +176,7 @@ fn run(register: &mut FakeStrongKey, commands: &[&str]) -> Vec<Reply> {
 }
 
 /// Queues all commands together and runs them. Returns their replies, and the number of node requests.
-fn run_batch(register: &mut FakeStrongKey, commands: &[&str]) -> (Vec<Replies>, usize) {
+fn run_batch(register: &mut FakeStrongKey, commands: &[&str]) -> (Vec<CommandReplies>, usize) {
     run_batch_at(Some(1_000), register, commands)
 }
 
@@ -184,12 +184,12 @@ fn run_batch_at(
     time_ms: Option<u64>,
     register: &mut FakeStrongKey,
     commands: &[&str],
-) -> (Vec<Replies>, usize) {
+) -> (Vec<CommandReplies>, usize) {
     let mut queue = KeyQueue::new("redis".to_owned(), "k".into(), Mode::Strong);
     for command in commands {
         queue.push(job(0, command));
     }
-    let mut env = Env::new(1);
+    let mut env = CommandEnv::new(1);
     let mut results = Vec::new();
     let mut requests = 0;
     let mut response = None;
@@ -245,12 +245,15 @@ fn large_batches_values_and_patterns_are_not_cheap() {
     let is_cheap = |command, times, bytes| {
         let mut queue = KeyQueue::new("redis".to_owned(), "k".into(), Mode::Strong);
         (0..times).for_each(|_| queue.push(job(0, command)));
-        let read = queue.advance(None, &mut Env::new(1)).request.unwrap();
+        let read = queue
+            .advance(None, &mut CommandEnv::new(1))
+            .request
+            .unwrap();
         let mut register = FakeStrongKey {
             value: Some(vec![0; bytes].into()),
             ..FakeStrongKey::default()
         };
-        queue.can_advance_inline(Some(&register.respond(&read)))
+        queue.is_advance_cheap(Some(&register.respond(&read)))
     };
     assert!(is_cheap("bitcount k", 1, 10_000));
     assert!(!is_cheap("bitcount k", 100, 10_000));
@@ -266,7 +269,7 @@ fn siblings_and_corrupt_values_allow_only_delete() {
     };
     let both = [value(b"a"), value(b"b")];
     let corrupt = [value(b"\xc1Rh")];
-    let mut env = Env::new(1);
+    let mut env = CommandEnv::new(1);
     env.time_ms = Some(1_000);
     let mut run = |command: &str, siblings: &[Version]| {
         let mut queue = KeyQueue::new("redis-2".to_owned(), "k".into(), Mode::Siblings);
@@ -371,7 +374,7 @@ fn command_replies_match_redis() {
 #[test]
 fn transaction_aborts_if_watched_version_changed() {
     let mut register = FakeStrongKey::default();
-    let mut env = Env::new(1);
+    let mut env = CommandEnv::new(1);
     run(&mut register, &["set k 1"]);
     let mut queue = KeyQueue::new("redis".to_owned(), "k".into(), Mode::Strong);
     for watched in [1, 1] {
@@ -387,7 +390,7 @@ fn transaction_aborts_if_watched_version_changed() {
     let done = queue
         .advance(Some(register.respond(&written)), &mut env)
         .done;
-    let results: Vec<Replies> = done.into_iter().map(|(_, results)| results).collect();
+    let results: Vec<CommandReplies> = done.into_iter().map(|(_, results)| results).collect();
     assert_eq!(results, [Ok(Some(vec![Reply::Integer(2)])), Ok(None)]);
 }
 
@@ -418,7 +421,7 @@ proptest! {
     #[test]
     fn commands_from_two_nodes_apply_at_most_once(choices in proptest::collection::vec(0_u8..12, 1..200)) {
         let mut register = FakeStrongKey::default();
-        let mut env = Env::new(3);
+        let mut env = CommandEnv::new(3);
         let mut queues: Vec<KeyQueue<usize>> =
             (0..2).map(|_| KeyQueue::new("redis".to_owned(), "k".into(), Mode::Strong)).collect();
         let mut pending: [Option<Request>; 2] = [None, None];
@@ -469,7 +472,7 @@ proptest! {
 fn set_with_ttl_fails_until_clock_is_synchronized() {
     let mut queue = KeyQueue::new("b".to_owned(), "k".into(), Mode::Strong);
     let mut register = FakeStrongKey::default();
-    let mut env = Env::new(1);
+    let mut env = CommandEnv::new(1);
     queue.push(job(0, "set k a EX 10"));
     let mut progress = queue.advance(None, &mut env);
     while let Some(request) = progress.request {
@@ -486,7 +489,7 @@ fn set_with_ttl_fails_until_clock_is_synchronized() {
 fn endless_write_conflicts_end_with_tryagain() {
     for (step_ms, attempts) in [(0, CONFLICT_RETRIES_MAX + 1), (2_000, 4)] {
         let mut register = FakeStrongKey::default();
-        let mut env = Env::new(1);
+        let mut env = CommandEnv::new(1);
         env.time_ms = Some(1_000);
         let mut queue = KeyQueue::new("redis".to_owned(), "k".into(), Mode::Strong);
         queue.push(job(0, "RPUSH k a"));
@@ -507,7 +510,7 @@ fn endless_write_conflicts_end_with_tryagain() {
 #[test]
 fn unsent_write_is_recomputed_after_new_read() {
     let mut register = FakeStrongKey::default();
-    let mut env = Env::new(1);
+    let mut env = CommandEnv::new(1);
     let mut queue = KeyQueue::new("redis".to_owned(), "k".into(), Mode::Strong);
     queue.push(job(0, "RPUSH k b"));
     let read = queue.advance(None, &mut env).request.unwrap();
@@ -529,14 +532,14 @@ fn reply_limit_aborts_transaction_and_splits_batch() {
     transaction.steps.extend(vec![large.clone(); count]);
     queue.push(transaction);
     for waiter in 1..=count {
-        queue.push(Submission {
+        queue.push(AtomicCommandGroup {
             waiter,
             steps: vec![large.clone()],
             watched_version: None,
         });
     }
     let mut register = FakeStrongKey::default();
-    let mut env = Env::new(1);
+    let mut env = CommandEnv::new(1);
     let mut progress = queue.advance(None, &mut env);
     let mut done = Vec::new();
     while let Some(request) = progress.request {
@@ -557,13 +560,13 @@ fn reply_limit_aborts_transaction_and_splits_batch() {
 #[derive(Debug, Default)]
 struct ManualDeadline(AtomicBool);
 
-impl Deadline for ManualDeadline {
+impl ExecutionDeadline for ManualDeadline {
     fn has_passed(&self) -> bool {
         self.0.load(Ordering::Relaxed)
     }
 }
 
-type FinishedJobs = Vec<(usize, Replies)>;
+type FinishedJobs = Vec<(usize, CommandReplies)>;
 
 /// Runs the queue until it is idle or defers a submission. Returns the finished jobs and the deferred read.
 fn until_deferred(
@@ -571,8 +574,8 @@ fn until_deferred(
     register: &mut FakeStrongKey,
     mut response: Option<Response>,
     deadline: Option<&Arc<ManualDeadline>>,
-) -> (FinishedJobs, Option<(DeferReason, Request)>) {
-    let mut env = Env::new(1);
+) -> (FinishedJobs, Option<(ScriptDeferReason, Request)>) {
+    let mut env = CommandEnv::new(1);
     let mut done = Vec::new();
     loop {
         env.deadline = deadline.map(|deadline| {
@@ -606,7 +609,7 @@ fn slow_transaction_is_rolled_back_and_retried_in_order() {
     }
     let (done, deferred) = until_deferred(&mut queue, &mut register, None, Some(&deadline));
     let (reason, read) = deferred.unwrap();
-    assert_eq!((done.len(), reason), (1, DeferReason::Time));
+    assert_eq!((done.len(), reason), (1, ScriptDeferReason::Time));
     assert_eq!(register.value, Some("a".into()));
 
     let response = Some(register.respond(&read));
@@ -627,7 +630,7 @@ fn transaction_without_reply_memory_fails_alone() {
     let (_, deferred) = until_deferred(&mut queue, &mut register, None, None);
     assert_eq!(
         deferred.unwrap().0,
-        DeferReason::Memory(2 * size_of::<Reply>() + 4)
+        ScriptDeferReason::Memory(2 * size_of::<Reply>() + 4)
     );
 
     let rejection = Response::Error(ErrorBody::new(ErrorCode::Overloaded, "full"));

@@ -9,7 +9,7 @@ const END_MARKER: u8 = 0xff;
 
 /// A way to pack elements.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Packing {
+pub(super) enum PackedEncoding {
     /// Strings and integers, up to Redis 6.
     Ziplist,
     /// Strings and integers, from Redis 7 on.
@@ -18,7 +18,7 @@ pub(super) enum Packing {
     Intset,
 }
 
-impl Packing {
+impl PackedEncoding {
     const fn invalid_encoding_error(self) -> RdbError {
         RdbError::Invalid(match self {
             Self::Ziplist => "a ziplist",
@@ -41,8 +41,8 @@ impl Packing {
             let mut group = [const { Bytes::new() }; N];
             for element in &mut group {
                 let next = match self {
-                    Self::Ziplist => ziplist_element(&mut packed),
-                    Self::Listpack => listpack_element(&mut packed),
+                    Self::Ziplist => read_ziplist_element(&mut packed),
+                    Self::Listpack => read_listpack_element(&mut packed),
                     Self::Intset => read_integer_as_text(&mut packed, width),
                 };
                 *element = next.ok_or_else(|| self.invalid_encoding_error())?;
@@ -93,7 +93,7 @@ fn to_decimal_text(number: i64) -> Bytes {
     number.to_string().into()
 }
 
-fn ziplist_element(packed: &mut Bytes) -> Option<Bytes> {
+fn read_ziplist_element(packed: &mut Bytes) -> Option<Bytes> {
     // An element begins with the length of the one before it, in one byte or five.
     if packed.try_get_u8().ok()? == 0xfe {
         take_bytes(packed, 4)?;
@@ -114,7 +114,7 @@ fn ziplist_element(packed: &mut Bytes) -> Option<Bytes> {
     take_bytes(packed, length)
 }
 
-fn listpack_element(packed: &mut Bytes) -> Option<Bytes> {
+fn read_listpack_element(packed: &mut Bytes) -> Option<Bytes> {
     let before = packed.len();
     let first = packed.try_get_u8().ok()?;
     let element = match first {

@@ -16,7 +16,7 @@ static CRC: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_REDIS);
 /// Why a snapshot cannot be read, and where.
 #[derive(Debug, thiserror::Error)]
 #[error("{cause} (at byte {offset})")]
-pub struct SnapshotError {
+pub struct RdbErrorAtOffset {
     /// The kind of error.
     pub cause: RdbError,
     /// The number of bytes that had been read.
@@ -66,13 +66,13 @@ impl From<io::Error> for RdbError {
 }
 
 /// A reader that tracks the offset and the running checksum of a snapshot.
-pub(super) struct RdbInput<R> {
+pub(super) struct ChecksummingReader<R> {
     source: R,
     digest: Digest<'static, u64, Table<16>>,
     offset: u64,
 }
 
-impl<R: BufRead> RdbInput<R> {
+impl<R: BufRead> ChecksummingReader<R> {
     pub(super) fn new(source: R) -> Self {
         Self {
             source,
@@ -85,8 +85,8 @@ impl<R: BufRead> RdbInput<R> {
         self.digest.clone().finalize()
     }
 
-    pub(super) const fn error_at_offset(&self, cause: RdbError) -> SnapshotError {
-        SnapshotError {
+    pub(super) const fn error_at_offset(&self, cause: RdbError) -> RdbErrorAtOffset {
+        RdbErrorAtOffset {
             cause,
             offset: self.offset,
         }
@@ -119,7 +119,7 @@ impl<R: BufRead> RdbInput<R> {
         self.read_chunks(count, |_| {})
     }
 
-    pub(super) fn read_array<const N: usize>(&mut self) -> Result<[u8; N], RdbError> {
+    pub(super) fn read_byte_array<const N: usize>(&mut self) -> Result<[u8; N], RdbError> {
         let mut array = [0; N];
         let mut filled = 0;
         self.read_chunks(N as u64, |chunk| {
@@ -130,12 +130,12 @@ impl<R: BufRead> RdbInput<R> {
     }
 
     pub(super) fn read_byte(&mut self) -> Result<u8, RdbError> {
-        self.read_array().map(|[byte]| byte)
+        self.read_byte_array().map(|[byte]| byte)
     }
 
     /// Reads Unix milliseconds. `None` stands for a negative number.
     pub(super) fn read_time_ms(&mut self) -> Result<Option<u64>, RdbError> {
-        Ok(u64::try_from(i64::from_le_bytes(self.read_array()?)).ok())
+        Ok(u64::try_from(i64::from_le_bytes(self.read_byte_array()?)).ok())
     }
 
     /// Reads a length or another number, which takes 1 to 9 bytes.
@@ -148,8 +148,8 @@ impl<R: BufRead> RdbInput<R> {
         Ok(match first {
             0..0x40 => first.into(),
             0x40..0x80 => u16::from_be_bytes([first & 0x3f, self.read_byte()?]).into(),
-            0x80 => u32::from_be_bytes(self.read_array()?).into(),
-            0x81 => u64::from_be_bytes(self.read_array()?),
+            0x80 => u32::from_be_bytes(self.read_byte_array()?).into(),
+            0x81 => u64::from_be_bytes(self.read_byte_array()?),
             _ => return Err(RdbError::Invalid("a length")),
         })
     }
@@ -162,9 +162,9 @@ impl<R: BufRead> RdbInput<R> {
     /// too long for any bucket.
     pub(super) fn read_string(&mut self) -> Result<Option<Bytes>, RdbError> {
         let integer = match self.read_byte()? {
-            0xc0 => i8::from_le_bytes(self.read_array()?).into(),
-            0xc1 => i16::from_le_bytes(self.read_array()?).into(),
-            0xc2 => i32::from_le_bytes(self.read_array()?),
+            0xc0 => i8::from_le_bytes(self.read_byte_array()?).into(),
+            0xc1 => i16::from_le_bytes(self.read_byte_array()?).into(),
+            0xc2 => i32::from_le_bytes(self.read_byte_array()?),
             0xc3 => return self.read_lzf_string(),
             first => {
                 let length = self.read_rest_of_number(first)?;
@@ -197,14 +197,14 @@ impl<R: BufRead> RdbInput<R> {
         else {
             return Ok(None);
         };
-        let string = decompress(&stored, length).ok_or(invalid)?;
+        let string = decompress_lzf(&stored, length).ok_or(invalid)?;
         Ok(Some(string.into()))
     }
 }
 
 /// Expands LZF: runs of literal bytes, and references to earlier output. Returns `None` unless the result has
 /// exactly `length` bytes.
-fn decompress(mut rest: &[u8], length: u64) -> Option<Vec<u8>> {
+fn decompress_lzf(mut rest: &[u8], length: u64) -> Option<Vec<u8>> {
     let mut out = Vec::new();
     while let Some(&control) = rest.split_off_first() {
         let mut count = usize::from(control >> 5);

@@ -5,8 +5,8 @@ use std::io::BufRead;
 use bytes::Bytes;
 
 use super::{
-    primitives::{RdbError, RdbInput, SnapshotError},
-    values::{Dialect, Element, ValueReader, skip_module},
+    primitives::{ChecksummingReader, RdbError, RdbErrorAtOffset},
+    values::{RdbDialect, ValueElement, ValueReader, skip_module},
 };
 
 /// The version that Redis 5 and 6 write. Later versions only add types, so there is no upper limit.
@@ -27,17 +27,17 @@ const OPCODE_EXPIRY_MS: u8 = 0xfc;
 const OPCODE_SELECT_DB: u8 = 0xfe;
 const OPCODE_EOF: u8 = 0xff;
 /// Opcodes up to this value introduce a key, and give the type of its value.
-const KEY_TYPE_MAX: u8 = 0x7f;
+const VALUE_TYPE_OPCODE_MAX: u8 = 0x7f;
 
 /// Whether the bytes begin with the header of a snapshot.
 pub fn is_snapshot(head: &[u8]) -> bool {
     head.first_chunk().copied().and_then(parse_header).is_some()
 }
 
-fn parse_header(bytes: [u8; HEADER_BYTES]) -> Option<(Dialect, u32)> {
+fn parse_header(bytes: [u8; HEADER_BYTES]) -> Option<(RdbDialect, u32)> {
     let (dialect, digits) = match bytes.strip_prefix(b"REDIS") {
-        Some(digits) => (Dialect::Redis, digits),
-        None => (Dialect::Valkey, bytes.strip_prefix(b"VALKEY")?),
+        Some(digits) => (RdbDialect::Redis, digits),
+        None => (RdbDialect::Valkey, bytes.strip_prefix(b"VALKEY")?),
     };
     Some((dialect, str::from_utf8(digits).ok()?.parse().ok()?))
 }
@@ -66,8 +66,8 @@ pub struct SnapshotKey {
 
 /// Reads the entries of a snapshot in order.
 pub struct SnapshotReader<R> {
-    input: RdbInput<R>,
-    dialect: Dialect,
+    input: ChecksummingReader<R>,
+    dialect: RdbDialect,
     database: u16,
     /// The type of the last key's value, until the value has been read.
     unread_type: Option<u8>,
@@ -77,10 +77,10 @@ pub struct SnapshotReader<R> {
 
 impl<R: BufRead> SnapshotReader<R> {
     /// Reads the header. Fails if it is missing, or the format is older than that of Redis 5.
-    pub fn new(source: R) -> Result<Self, SnapshotError> {
-        let mut input = RdbInput::new(source);
+    pub fn new(source: R) -> Result<Self, RdbErrorAtOffset> {
+        let mut input = ChecksummingReader::new(source);
         let dialect = input
-            .read_array()
+            .read_byte_array()
             .and_then(|bytes| match parse_header(bytes) {
                 Some((dialect, VERSION_MIN..)) => Ok(dialect),
                 Some((_, version)) => Err(RdbError::OldVersion(version)),
@@ -98,7 +98,7 @@ impl<R: BufRead> SnapshotReader<R> {
 
     /// Returns the next entry, after validating and skipping the previous key's value if it is still unread.
     /// Returns `None` at the end of a valid snapshot. Do not call this again after `None` or an error.
-    pub fn next_entry(&mut self) -> Result<Option<SnapshotEntry>, SnapshotError> {
+    pub fn next_entry(&mut self) -> Result<Option<SnapshotEntry>, RdbErrorAtOffset> {
         self.read_value_elements(&mut drop)?;
         self.read_entry()
             .map_err(|cause| self.input.error_at_offset(cause))
@@ -117,8 +117,8 @@ impl<R: BufRead> SnapshotReader<R> {
     /// Passes the elements of the last key's value to `each`.
     pub(super) fn read_value_elements(
         &mut self,
-        each: &mut dyn FnMut(Element),
-    ) -> Result<(), SnapshotError> {
+        each: &mut dyn FnMut(ValueElement),
+    ) -> Result<(), RdbErrorAtOffset> {
         let Some(kind) = self.unread_type.take() else {
             return Ok(());
         };
@@ -163,7 +163,7 @@ impl<R: BufRead> SnapshotReader<R> {
                     let code = input.read_string()?.unwrap_or_default();
                     break SnapshotEntry::Functions(lua_library_name(&code));
                 }
-                kind @ ..=KEY_TYPE_MAX => {
+                kind @ ..=VALUE_TYPE_OPCODE_MAX => {
                     self.unread_type = Some(kind);
                     break SnapshotEntry::Key(SnapshotKey {
                         database: self.database,
@@ -179,7 +179,7 @@ impl<R: BufRead> SnapshotReader<R> {
 
     fn read_trailer(&mut self) -> Result<(), RdbError> {
         let computed = self.input.checksum();
-        match u64::from_le_bytes(self.input.read_array()?) {
+        match u64::from_le_bytes(self.input.read_byte_array()?) {
             0 => {}
             stored if stored == computed => self.is_verified = true,
             _ => return Err(RdbError::Checksum),
@@ -188,7 +188,7 @@ impl<R: BufRead> SnapshotReader<R> {
             return Ok(());
         }
         // Reject trailing data: it may be the commands of an append-only file, which would be lost.
-        let mark = self.input.read_array::<EOF_MARK_BYTES>();
+        let mark = self.input.read_byte_array::<EOF_MARK_BYTES>();
         if mark.is_ok_and(|mark| mark.iter().all(u8::is_ascii_hexdigit))
             && self.input.is_at_end()?
         {

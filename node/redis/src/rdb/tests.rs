@@ -18,14 +18,14 @@ const ALL: [&[u8]; 6] = [REDIS_6, REDIS_7_0, REDIS_7_2, REDIS_7_4, REDIS_8, VALK
 const WITH_FIELD_EXPIRY: [&[u8]; 3] = [REDIS_7_4, REDIS_8, VALKEY_9];
 
 const YEAR_2100: u64 = 4_102_444_800_000;
-const PLAIN: ImportTarget = ImportTarget {
+const PLAIN: RdbImportSettings = RdbImportSettings {
     database: 0,
     is_sorted: false,
     is_document: false,
     value_bytes_max: 1 << 20,
     now_ms: YEAR_2100 - 1,
 };
-const SORTED: ImportTarget = ImportTarget {
+const SORTED: RdbImportSettings = RdbImportSettings {
     is_sorted: true,
     ..PLAIN
 };
@@ -48,7 +48,7 @@ impl Conversion {
     }
 }
 
-fn convert(snapshot: &[u8], target: ImportTarget) -> Result<Conversion, SnapshotError> {
+fn convert(snapshot: &[u8], target: RdbImportSettings) -> Result<Conversion, RdbErrorAtOffset> {
     // Use a tiny buffer, so that numbers and strings span several reads.
     let mut reader = SnapshotReader::new(BufReader::with_capacity(7, snapshot))?;
     let mut found = Conversion::default();
@@ -57,7 +57,7 @@ fn convert(snapshot: &[u8], target: ImportTarget) -> Result<Conversion, Snapshot
             found.non_key_entries.push(entry);
             continue;
         };
-        let reason = target.convert_key(&mut reader, &key, |record| {
+        let reason = target.key_to_records(&mut reader, &key, |record| {
             let value = (Value::decode(&record.value).unwrap(), record.expires_at_ms);
             found
                 .records
@@ -200,7 +200,7 @@ fn skipped_keys_are_reported_with_reason() {
 fn conversion_selects_requested_database() {
     let found = convert(
         REDIS_6,
-        ImportTarget {
+        RdbImportSettings {
             database: 3,
             ..PLAIN
         },
@@ -224,7 +224,7 @@ fn value_is_skipped_only_above_bucket_size_limit() {
         for (value_bytes_max, fits) in [(size, true), (size - 1, false), (1, false)] {
             let found = convert(
                 REDIS_7_2,
-                ImportTarget {
+                RdbImportSettings {
                     value_bytes_max,
                     ..PLAIN
                 },
@@ -272,7 +272,7 @@ fn expired_hash_fields_are_dropped() {
     for snapshot in WITH_FIELD_EXPIRY {
         let found = convert(
             snapshot,
-            ImportTarget {
+            RdbImportSettings {
                 now_ms: YEAR_2100,
                 ..PLAIN
             },
@@ -400,7 +400,7 @@ proptest! {
             *at.get_mut(&mut changed) = byte;
         }
         changed.extend([0; 8]);
-        let converted = convert(&changed, ImportTarget { is_sorted, ..PLAIN });
+        let converted = convert(&changed, RdbImportSettings { is_sorted, ..PLAIN });
         prop_assert_eq!(check(&changed).is_ok(), converted.is_ok());
     }
 }

@@ -5,13 +5,13 @@ use std::io::BufRead;
 use bytes::Bytes;
 use quorate_wire::{
     Name,
-    record_name::{KEY_BYTES_MAX, SORT_BYTES_MAX},
+    record_name::{KEY_BYTES_MAX, SORT_KEY_BYTES_MAX},
 };
 
 use super::{
-    primitives::SnapshotError,
+    primitives::RdbErrorAtOffset,
     reader::{SnapshotKey, SnapshotReader},
-    values::Element,
+    values::ValueElement,
 };
 use crate::{
     command_plan::{FIELD_PREFIX, MEMBER_PREFIX},
@@ -57,7 +57,7 @@ pub struct SnapshotRecord {
 
 /// The selection of keys to import, and the settings of the destination bucket.
 #[derive(Clone, Copy, Debug)]
-pub struct ImportTarget {
+pub struct RdbImportSettings {
     /// The number of the database in the snapshot.
     pub database: u16,
     /// True if the bucket stores each field and member as an item.
@@ -70,15 +70,15 @@ pub struct ImportTarget {
     pub now_ms: u64,
 }
 
-impl ImportTarget {
+impl RdbImportSettings {
     /// Reads the value of `key`, which `reader` has just returned, and passes its records to `write`.
     /// Returns the reason if all or part of the key is skipped. Fails if the snapshot is unreadable.
-    pub fn convert_key(
+    pub fn key_to_records(
         &self,
         reader: &mut SnapshotReader<impl BufRead>,
         key: &SnapshotKey,
         mut write: impl FnMut(SnapshotRecord),
-    ) -> Result<Option<SkipReason>, SnapshotError> {
+    ) -> Result<Option<SkipReason>, RdbErrorAtOffset> {
         if key.database != self.database {
             return Ok(Some(SkipReason::OtherDatabase(key.database)));
         }
@@ -93,26 +93,30 @@ impl ImportTarget {
         let mut builder = ValueBuilder::default();
         reader.read_value_elements(&mut |element| {
             let added = match element {
-                Element::Field(_, _, expires_at_ms) if self.is_expired(expires_at_ms) => return,
-                Element::Field(_, _, Some(_)) if self.is_document => Err(SkipReason::NotDocument),
-                Element::Field(name, value, expires_at_ms) if self.is_sorted => self
+                ValueElement::Field(_, _, expires_at_ms) if self.is_expired(expires_at_ms) => {
+                    return;
+                }
+                ValueElement::Field(_, _, Some(_)) if self.is_document => {
+                    Err(SkipReason::NotDocument)
+                }
+                ValueElement::Field(name, value, expires_at_ms) if self.is_sorted => self
                     .field_or_member_record(key, [FIELD_PREFIX, &name], value, expires_at_ms)
                     .map(&mut write),
-                Element::Member(name) if self.is_sorted => self
+                ValueElement::Member(name) if self.is_sorted => self
                     .field_or_member_record(key, [MEMBER_PREFIX, &name], Bytes::new(), None)
                     .map(&mut write),
-                Element::ZsetMember(..) | Element::ListItem(_) if self.is_sorted => {
+                ValueElement::ZsetMember(..) | ValueElement::ListItem(_) if self.is_sorted => {
                     Err(SkipReason::ListOrZset)
                 }
-                Element::String(_)
-                | Element::Field(..)
-                | Element::Member(_)
-                | Element::ZsetMember(..)
-                | Element::ListItem(_)
-                | Element::TooLarge
-                | Element::Stream
-                | Element::Array
-                | Element::Module => builder.add_element(element, self.value_bytes_max),
+                ValueElement::String(_)
+                | ValueElement::Field(..)
+                | ValueElement::Member(_)
+                | ValueElement::ZsetMember(..)
+                | ValueElement::ListItem(_)
+                | ValueElement::TooLarge
+                | ValueElement::Stream
+                | ValueElement::Array
+                | ValueElement::Module => builder.add_element(element, self.value_bytes_max),
             };
             skip_reason = skip_reason.or_else(|| added.err());
             is_live = true;
@@ -122,7 +126,7 @@ impl ImportTarget {
         }
         if let (None, Some(value)) = (skip_reason, builder.value) {
             let encoded = if self.is_document {
-                document_as_hash::encode(&value)
+                document_as_hash::value_to_document(&value)
             } else {
                 Some(value.encode())
             };
@@ -155,7 +159,7 @@ impl ImportTarget {
     ) -> Result<SnapshotRecord, SkipReason> {
         let sort = sort.concat();
         let value = Value::String(value).encode();
-        if sort.len() > SORT_BYTES_MAX || value.len() > self.value_bytes_max {
+        if sort.len() > SORT_KEY_BYTES_MAX || value.len() > self.value_bytes_max {
             return Err(SkipReason::TooLarge);
         }
         Ok(SnapshotRecord {
@@ -176,33 +180,35 @@ struct ValueBuilder {
 
 impl ValueBuilder {
     /// Adds an element. Fails if its type is unsupported, or the value already exceeds `bytes_max`.
-    fn add_element(&mut self, element: Element, bytes_max: usize) -> Result<(), SkipReason> {
+    fn add_element(&mut self, element: ValueElement, bytes_max: usize) -> Result<(), SkipReason> {
         if self.bytes > bytes_max {
             return Err(SkipReason::TooLarge);
         }
         // `MessagePack` puts two bytes or more before each string.
         self.bytes += 2 + element.byte_len();
         match (element, &mut self.value) {
-            (Element::Stream, _) => return Err(SkipReason::Stream),
-            (Element::Array, _) => return Err(SkipReason::Array),
-            (Element::Module, _) => return Err(SkipReason::Module),
-            (Element::TooLarge, _) => return Err(SkipReason::TooLarge),
-            (Element::Field(_, _, Some(_)), _) => return Err(SkipReason::FieldExpiry),
-            (Element::Field(name, text, _), Some(Value::Hash(hash))) => _ = hash.insert(name, text),
-            (Element::Member(name), Some(Value::Set(set))) => _ = set.insert(name),
-            (Element::ZsetMember(name, score), Some(Value::Zset(set))) => {
+            (ValueElement::Stream, _) => return Err(SkipReason::Stream),
+            (ValueElement::Array, _) => return Err(SkipReason::Array),
+            (ValueElement::Module, _) => return Err(SkipReason::Module),
+            (ValueElement::TooLarge, _) => return Err(SkipReason::TooLarge),
+            (ValueElement::Field(_, _, Some(_)), _) => return Err(SkipReason::FieldExpiry),
+            (ValueElement::Field(name, text, _), Some(Value::Hash(hash))) => {
+                _ = hash.insert(name, text)
+            }
+            (ValueElement::Member(name), Some(Value::Set(set))) => _ = set.insert(name),
+            (ValueElement::ZsetMember(name, score), Some(Value::Zset(set))) => {
                 _ = set.insert(name, score);
             }
-            (Element::ListItem(text), Some(Value::List(list))) => list.push_back(text),
-            (Element::String(text), first) => *first = Some(Value::String(text)),
-            (Element::Field(name, text, _), first) => {
+            (ValueElement::ListItem(text), Some(Value::List(list))) => list.push_back(text),
+            (ValueElement::String(text), first) => *first = Some(Value::String(text)),
+            (ValueElement::Field(name, text, _), first) => {
                 *first = Some(Value::Hash([(name, text)].into()));
             }
-            (Element::Member(name), first) => *first = Some(Value::Set([name].into())),
-            (Element::ZsetMember(name, score), first) => {
+            (ValueElement::Member(name), first) => *first = Some(Value::Set([name].into())),
+            (ValueElement::ZsetMember(name, score), first) => {
                 *first = Some(Value::Zset([(name, score)].into()));
             }
-            (Element::ListItem(text), first) => *first = Some(Value::List([text].into())),
+            (ValueElement::ListItem(text), first) => *first = Some(Value::List([text].into())),
         }
         Ok(())
     }

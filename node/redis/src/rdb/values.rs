@@ -5,8 +5,8 @@ use std::io::BufRead;
 use bytes::Bytes;
 
 use super::{
-    packed_encodings::Packing,
-    primitives::{RdbError, RdbInput},
+    packed_encodings::PackedEncoding,
+    primitives::{ChecksummingReader, RdbError},
 };
 
 /// The length of the id of a stream's entry.
@@ -14,7 +14,7 @@ const STREAM_ID_BYTES: u64 = 16;
 
 /// The server that wrote a snapshot. Redis and Valkey interpret type codes from 22 upwards differently.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Dialect {
+pub(super) enum RdbDialect {
     /// Redis, and Valkey before version 9.
     Redis,
     Valkey,
@@ -22,7 +22,7 @@ pub(super) enum Dialect {
 
 /// A part of a value.
 #[derive(Debug)]
-pub(super) enum Element {
+pub(super) enum ValueElement {
     String(Bytes),
     /// A field of a hash, its value, and when the field expires.
     Field(Bytes, Bytes, Option<u64>),
@@ -42,7 +42,7 @@ pub(super) enum Element {
     Module,
 }
 
-impl Element {
+impl ValueElement {
     /// Returns the length of the element's strings.
     pub(super) fn byte_len(&self) -> usize {
         match self {
@@ -58,48 +58,50 @@ impl Element {
 
 /// Streams the elements of one value to a callback, with only one string in memory at a time.
 pub(super) struct ValueReader<'a, R> {
-    pub(super) input: &'a mut RdbInput<R>,
-    pub(super) on_element: &'a mut dyn FnMut(Element),
+    pub(super) input: &'a mut ChecksummingReader<R>,
+    pub(super) on_element: &'a mut dyn FnMut(ValueElement),
 }
 
 impl<R: BufRead> ValueReader<'_, R> {
     /// Reads a value whose entry began with the byte `kind`.
-    pub(super) fn read(&mut self, kind: u8, dialect: Dialect) -> Result<(), RdbError> {
-        use Packing::{Intset, Listpack, Ziplist};
-        let member = |[member]: [Bytes; 1]| Ok(Element::Member(member));
-        let list_item = |[element]: [Bytes; 1]| Ok(Element::ListItem(element));
-        let field = |[name, value]: [Bytes; 2]| Ok(Element::Field(name, value, None));
+    pub(super) fn read(&mut self, kind: u8, dialect: RdbDialect) -> Result<(), RdbError> {
+        use PackedEncoding::{Intset, Listpack, Ziplist};
+        let member = |[member]: [Bytes; 1]| Ok(ValueElement::Member(member));
+        let list_item = |[element]: [Bytes; 1]| Ok(ValueElement::ListItem(element));
+        let field = |[name, value]: [Bytes; 2]| Ok(ValueElement::Field(name, value, None));
         let scored = |[member, score]: [Bytes; 2]| zset_member(member, parse_number(&score)?);
         match (kind, dialect) {
-            (0, _) => self.read_string_element(Element::String),
-            (2, _) => self.read_counted_sequence(|this| this.read_string_element(Element::Member)),
+            (0, _) => self.read_string_element(ValueElement::String),
+            (2, _) => {
+                self.read_counted_sequence(|this| this.read_string_element(ValueElement::Member))
+            }
             (11, _) => self.read_packed(Intset, member),
             (20, _) => self.read_packed(Listpack, member),
             (4, _) => self.read_counted_sequence(|this| this.read_hash_field(|_| Ok(None))),
             (13, _) => self.read_packed(Ziplist, field),
             (16, _) => self.read_packed(Listpack, field),
-            (22, Dialect::Valkey) => {
-                self.read_counted_sequence(|this| this.read_hash_field(RdbInput::read_time_ms))
-            }
-            (24, Dialect::Redis) => self.read_expiring_fields(),
-            (25, Dialect::Redis) => self.read_packed_expiring_fields(),
+            (22, RdbDialect::Valkey) => self.read_counted_sequence(|this| {
+                this.read_hash_field(ChecksummingReader::read_time_ms)
+            }),
+            (24, RdbDialect::Redis) => self.read_expiring_fields(),
+            (25, RdbDialect::Redis) => self.read_packed_expiring_fields(),
             (5, _) => self.read_counted_sequence(Self::read_scored_member),
             (12, _) => self.read_packed(Ziplist, scored),
             (17, _) => self.read_packed(Listpack, scored),
             (14, _) => self.read_counted_sequence(|this| this.read_packed(Ziplist, list_item)),
             // Each quicklist node is either one large element or a listpack.
             (18, _) => self.read_counted_sequence(|this| match this.input.read_number()? {
-                1 => this.read_string_element(Element::ListItem),
+                1 => this.read_string_element(ValueElement::ListItem),
                 2 => this.read_packed(Listpack, list_item),
                 _ => Err(RdbError::Invalid("a part of a list")),
             }),
             (15, _) => self.skip_stream(1),
             (19, _) => self.skip_stream(2),
             (21, _) => self.skip_stream(3),
-            (26, Dialect::Redis) => self.skip_stream(4),
-            (27, Dialect::Redis) => self.skip_stream(5),
-            (28, Dialect::Redis) => self.skip_array(),
-            (7, _) => skip_module(self.input).map(|_| (self.on_element)(Element::Module)),
+            (26, RdbDialect::Redis) => self.skip_stream(4),
+            (27, RdbDialect::Redis) => self.skip_stream(5),
+            (28, RdbDialect::Redis) => self.skip_array(),
+            (7, _) => skip_module(self.input).map(|_| (self.on_element)(ValueElement::Module)),
             _ => Err(RdbError::UnknownType(kind)),
         }
     }
@@ -113,11 +115,11 @@ impl<R: BufRead> ValueReader<'_, R> {
         (0..self.input.read_number()?).try_for_each(|_| part(self))
     }
 
-    fn emit_element(&mut self, element: Option<Element>) {
-        (self.on_element)(element.unwrap_or(Element::TooLarge));
+    fn emit_element(&mut self, element: Option<ValueElement>) {
+        (self.on_element)(element.unwrap_or(ValueElement::TooLarge));
     }
 
-    fn read_string_element(&mut self, element: fn(Bytes) -> Element) -> Result<(), RdbError> {
+    fn read_string_element(&mut self, element: fn(Bytes) -> ValueElement) -> Result<(), RdbError> {
         let string = self.input.read_string()?;
         self.emit_element(string.map(element));
         Ok(())
@@ -125,8 +127,8 @@ impl<R: BufRead> ValueReader<'_, R> {
 
     fn read_packed<const N: usize>(
         &mut self,
-        packing: Packing,
-        element: impl Fn([Bytes; N]) -> Result<Element, RdbError>,
+        packing: PackedEncoding,
+        element: impl Fn([Bytes; N]) -> Result<ValueElement, RdbError>,
     ) -> Result<(), RdbError> {
         let Some(packed) = self.input.read_string()? else {
             self.emit_element(None);
@@ -137,7 +139,7 @@ impl<R: BufRead> ValueReader<'_, R> {
 
     fn read_scored_member(&mut self) -> Result<(), RdbError> {
         let member = self.input.read_string()?;
-        let score = f64::from_le_bytes(self.input.read_array()?);
+        let score = f64::from_le_bytes(self.input.read_byte_array()?);
         self.emit_element(
             member
                 .map(|member| zset_member(member, score))
@@ -149,11 +151,13 @@ impl<R: BufRead> ValueReader<'_, R> {
     /// Reads a field and its value. `expiry` then gives the field's expiry.
     fn read_hash_field(
         &mut self,
-        expiry: impl Fn(&mut RdbInput<R>) -> Result<Option<u64>, RdbError>,
+        expiry: impl Fn(&mut ChecksummingReader<R>) -> Result<Option<u64>, RdbError>,
     ) -> Result<(), RdbError> {
         let pair = self.input.read_string()?.zip(self.input.read_string()?);
         let expires_at_ms = expiry(self.input)?;
-        self.emit_element(pair.map(|(name, value)| Element::Field(name, value, expires_at_ms)));
+        self.emit_element(
+            pair.map(|(name, value)| ValueElement::Field(name, value, expires_at_ms)),
+        );
         Ok(())
     }
 
@@ -168,9 +172,9 @@ impl<R: BufRead> ValueReader<'_, R> {
 
     fn read_packed_expiring_fields(&mut self) -> Result<(), RdbError> {
         self.input.read_time_ms()?;
-        self.read_packed(Packing::Listpack, |[name, value, expiry]| {
+        self.read_packed(PackedEncoding::Listpack, |[name, value, expiry]| {
             let expires_at_ms = Some(parse_number(&expiry)?).filter(|at| *at > 0);
-            Ok(Element::Field(name, value, expires_at_ms))
+            Ok(ValueElement::Field(name, value, expires_at_ms))
         })
     }
 
@@ -198,7 +202,7 @@ impl<R: BufRead> ValueReader<'_, R> {
             })?;
             self.input.skip_numbers(2)?;
         }
-        (self.on_element)(Element::Stream);
+        (self.on_element)(ValueElement::Stream);
         Ok(())
     }
 
@@ -237,13 +241,13 @@ impl<R: BufRead> ValueReader<'_, R> {
                 _ => return Err(RdbError::Invalid("an array")),
             }
         }
-        (self.on_element)(Element::Array);
+        (self.on_element)(ValueElement::Array);
         Ok(())
     }
 }
 
 /// Skips a module's data, which is a sequence of type-tagged values. Returns the module's type name.
-pub(super) fn skip_module(input: &mut RdbInput<impl BufRead>) -> Result<Bytes, RdbError> {
+pub(super) fn skip_module(input: &mut ChecksummingReader<impl BufRead>) -> Result<Bytes, RdbError> {
     const MODULE_NAME_ALPHABET: &[u8; 64] =
         b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
     // The id packs a name of nine 6-bit characters and a 10-bit version.
@@ -261,11 +265,11 @@ pub(super) fn skip_module(input: &mut RdbInput<impl BufRead>) -> Result<Bytes, R
     }
 }
 
-fn zset_member(member: Bytes, score: f64) -> Result<Element, RdbError> {
+fn zset_member(member: Bytes, score: f64) -> Result<ValueElement, RdbError> {
     if score.is_nan() {
         return Err(RdbError::Invalid("a score"));
     }
-    Ok(Element::ZsetMember(member, score))
+    Ok(ValueElement::ZsetMember(member, score))
 }
 
 fn parse_number<T: std::str::FromStr>(text: &[u8]) -> Result<T, RdbError> {

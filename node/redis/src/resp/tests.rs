@@ -50,7 +50,7 @@ fn protocol_errors_have_specific_messages() {
         (b"*1\r\n$-10\r\n", "invalid bulk length"),
         (b"*1\r\n$99999999999\r\n", "invalid bulk length"),
         (b"set \"\"\"k\"\"\" v\r\n", "unbalanced quotes in request"),
-        (&vec![b'a'; LINE_MAX], "too big inline request"),
+        (&vec![b'a'; LINE_LENGTH_MAX], "too big inline request"),
     ] {
         assert_eq!(parse_all(bytes), Err(error.to_owned()));
     }

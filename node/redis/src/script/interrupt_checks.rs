@@ -16,7 +16,7 @@ const OPS_BETWEEN_CHECKS_MAX: u8 = 4;
 const LONG_JUMP_OPCODE: u8 = 67;
 
 /// An instruction, whose first byte is the opcode, or its auxiliary word.
-type CodeWord = [u8; 4];
+type InstructionWord = [u8; 4];
 
 /// How an instruction affects the time between two interrupt checks.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -29,13 +29,13 @@ enum OpcodeCost {
 }
 
 /// The properties of an opcode that matter for rewriting the bytecode.
-struct Opcode {
+struct OpcodeProperties {
     cost: OpcodeCost,
     words: usize,
     jumps: bool,
 }
 
-impl Opcode {
+impl OpcodeProperties {
     /// `None` for an opcode that only the optimizer emits.
     fn classify_opcode(code: u8) -> Option<Self> {
         use OpcodeCost::{Constant, Interruptible, Variable};
@@ -77,9 +77,9 @@ pub(super) fn insert_into_bytecode(bytecode: &[u8]) -> Option<Vec<u8>> {
     // The list of userdata type names must be empty.
     input.expect_bytes(&[0])?;
     let functions = input.read_varint()?;
-    let mut out = input.consumed_since(bytecode).to_vec();
+    let mut out = input.bytes_read_since(bytecode).to_vec();
     for _ in 0..functions {
-        let function = rewrite_function(input.read_length_prefixed()?)?;
+        let function = insert_checks_in_function(input.read_length_prefixed()?)?;
         put_varint(&mut out, function.len());
         out.extend(function);
     }
@@ -87,15 +87,15 @@ pub(super) fn insert_into_bytecode(bytecode: &[u8]) -> Option<Vec<u8>> {
     Some(out)
 }
 
-fn rewrite_function(function: &[u8]) -> Option<Vec<u8>> {
+fn insert_checks_in_function(function: &[u8]) -> Option<Vec<u8>> {
     let mut input = BytecodeReader(function);
     let _header = input.read_bytes(5)?;
     let _types = input.read_length_prefixed()?;
-    let mut out = input.consumed_since(function).to_vec();
+    let mut out = input.bytes_read_since(function).to_vec();
 
     let count = input.read_varint()?;
     let (code, _) = input.read_bytes(4 * count)?.as_chunks();
-    let code = rewrite_code(code)?;
+    let code = insert_checks_in_code(code)?;
     put_varint(&mut out, code.len());
     out.extend(code.iter().flat_map(|(word, _)| *word));
 
@@ -108,7 +108,7 @@ fn rewrite_function(function: &[u8]) -> Option<Vec<u8>> {
         input.read_varint()?;
     }
     let has_lines = input.read_byte()? == 1;
-    out.extend(input.consumed_since(unchanged));
+    out.extend(input.bytes_read_since(unchanged));
 
     if has_lines {
         let lines = input.read_line_numbers(count)?;
@@ -127,7 +127,7 @@ fn rewrite_function(function: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// Inserts interrupt checks into a function. Returns each new code word with its original position.
-fn rewrite_code(code: &[CodeWord]) -> Option<Vec<(CodeWord, usize)>> {
+fn insert_checks_in_code(code: &[InstructionWord]) -> Option<Vec<(InstructionWord, usize)>> {
     let mut out = Vec::new();
     let mut new_positions = vec![0; code.len()];
     let mut jumps = Vec::new();
@@ -137,7 +137,7 @@ fn rewrite_code(code: &[CodeWord]) -> Option<Vec<(CodeWord, usize)>> {
     let mut operators = OPS_BETWEEN_CHECKS_MAX;
     let mut at = 0;
     while let Some(word) = code.get(at) {
-        let opcode = Opcode::classify_opcode(word[0])?;
+        let opcode = OpcodeProperties::classify_opcode(word[0])?;
         new_positions[at] = out.len();
         operators = operators.max(arriving[at]);
         match opcode.cost {
@@ -150,7 +150,7 @@ fn rewrite_code(code: &[CodeWord]) -> Option<Vec<(CodeWord, usize)>> {
             }
         }
         if opcode.jumps {
-            let offset = i32::from_le_bytes(*word) >> jump_offset_shift(*word);
+            let offset = i32::from_le_bytes(*word) >> jump_offset_bit_position(*word);
             let target = (at + 1).checked_add_signed(offset.try_into().ok()?)?;
             let most = arriving.get_mut(target)?;
             *most = operators.max(*most);
@@ -171,12 +171,12 @@ fn rewrite_code(code: &[CodeWord]) -> Option<Vec<(CodeWord, usize)>> {
 }
 
 /// Returns the bit position of the offset within a jump instruction.
-const fn jump_offset_shift(jump: CodeWord) -> u32 {
+const fn jump_offset_bit_position(jump: InstructionWord) -> u32 {
     if jump[0] == LONG_JUMP_OPCODE { 8 } else { 16 }
 }
 
-fn with_jump_offset(jump: CodeWord, offset: i32) -> Option<CodeWord> {
-    let unit = 1 << jump_offset_shift(jump);
+fn with_jump_offset(jump: InstructionWord, offset: i32) -> Option<InstructionWord> {
+    let unit = 1 << jump_offset_bit_position(jump);
     let rest = i32::from_le_bytes(jump) & (unit - 1);
     Some((offset.checked_mul(unit)? | rest).to_le_bytes())
 }
@@ -194,7 +194,7 @@ struct BytecodeReader<'a>(&'a [u8]);
 
 impl<'a> BytecodeReader<'a> {
     /// Returns the bytes read since the cursor was at `earlier`.
-    fn consumed_since(&self, earlier: &'a [u8]) -> &'a [u8] {
+    fn bytes_read_since(&self, earlier: &'a [u8]) -> &'a [u8] {
         &earlier[..earlier.len() - self.0.len()]
     }
 

@@ -5,7 +5,7 @@
 use mlua::{Error, Lua, Result, Table, Value};
 
 use super::{
-    limits::{BYTES_PER_CPU_STEP, ByteBudget, Meter},
+    limits::{BYTES_PER_CPU_STEP, HostAllocationBudget, ScriptResourceMeter},
     lua_conversion::{format_printf_g, lua_number_to_f64},
 };
 
@@ -24,27 +24,27 @@ const ESCAPES: [(u8, u8); 8] = [
 ];
 
 /// Returns the JSON text of a value.
-pub(super) fn encode(value: &Value, meter: &mut Meter) -> Result<Vec<u8>> {
-    let mut writer = Writer {
+pub(super) fn encode(value: &Value, meter: &mut ScriptResourceMeter) -> Result<Vec<u8>> {
+    let mut writer = LuaToJsonWriter {
         out: Vec::new(),
-        budget: ByteBudget::new("JSON"),
+        budget: HostAllocationBudget::new("JSON"),
         meter,
     };
     writer.write_value(value, 0)?;
     Ok(writer.out)
 }
 
-struct Writer<'a> {
+struct LuaToJsonWriter<'a> {
     out: Vec<u8>,
-    budget: ByteBudget,
-    meter: &'a mut Meter,
+    budget: HostAllocationBudget,
+    meter: &'a mut ScriptResourceMeter,
 }
 
-fn encode_error(what: &str) -> Error {
+fn cannot_serialize_error(what: &str) -> Error {
     Error::runtime(format!("Cannot serialise {what}"))
 }
 
-impl Writer<'_> {
+impl LuaToJsonWriter<'_> {
     fn write_bytes(&mut self, bytes: &[u8]) -> Result<()> {
         self.budget.charge_bytes(bytes.len(), self.meter)?;
         self.out.extend_from_slice(bytes);
@@ -56,7 +56,7 @@ impl Writer<'_> {
             self.write_string(&text.as_bytes())
         } else if let Some(number) = lua_number_to_f64(value) {
             if !number.is_finite() {
-                return Err(encode_error("number: must not be NaN or Inf"));
+                return Err(cannot_serialize_error("number: must not be NaN or Inf"));
             }
             self.meter.charge_steps(10)?;
             self.write_bytes(format_printf_g(number, 14).as_bytes())
@@ -68,7 +68,9 @@ impl Writer<'_> {
             self.write_bytes(b"null")
         } else {
             let kind = value.type_name();
-            Err(encode_error(&format!("{kind}: type not supported")))
+            Err(cannot_serialize_error(&format!(
+                "{kind}: type not supported"
+            )))
         }
     }
 
@@ -107,7 +109,7 @@ impl Writer<'_> {
             last = last.max(position);
         }
         if last > 10 && last > 2 * count {
-            return Err(encode_error("table: excessively sparse array"));
+            return Err(cannot_serialize_error("table: excessively sparse array"));
         }
         Ok(last)
     }
@@ -134,8 +136,9 @@ impl Writer<'_> {
             if let Some(text) = key.as_string() {
                 self.write_string(&text.as_bytes())?;
             } else {
-                let key = lua_number_to_f64(&key)
-                    .ok_or_else(|| encode_error("a key that is not a number or string"))?;
+                let key = lua_number_to_f64(&key).ok_or_else(|| {
+                    cannot_serialize_error("a key that is not a number or string")
+                })?;
                 self.write_string(format_printf_g(key, 14).as_bytes())?;
             }
             self.out.push(b':');
@@ -146,9 +149,9 @@ impl Writer<'_> {
 }
 
 /// Returns the value of a JSON text.
-pub(super) fn decode(lua: &Lua, text: &[u8], meter: &mut Meter) -> Result<Value> {
+pub(super) fn decode(lua: &Lua, text: &[u8], meter: &mut ScriptResourceMeter) -> Result<Value> {
     meter.charge_steps(text.len() * 8 / BYTES_PER_CPU_STEP)?;
-    let mut reader = Reader {
+    let mut reader = JsonToLuaParser {
         lua,
         meter,
         text,
@@ -161,14 +164,14 @@ pub(super) fn decode(lua: &Lua, text: &[u8], meter: &mut Meter) -> Result<Value>
     }
 }
 
-struct Reader<'a> {
+struct JsonToLuaParser<'a> {
     lua: &'a Lua,
-    meter: &'a mut Meter,
+    meter: &'a mut ScriptResourceMeter,
     text: &'a [u8],
     at: usize,
 }
 
-impl Reader<'_> {
+impl JsonToLuaParser<'_> {
     fn unexpected_token_error(&self, what: &str) -> Error {
         let position = self.at + 1;
         Error::runtime(format!(

@@ -23,7 +23,7 @@ const ELEMENT_OVERHEAD_BYTES: usize = 40;
 
 /// The resource use of one run of a script.
 #[derive(Default)]
-pub(super) struct Meter {
+pub(super) struct ScriptResourceMeter {
     steps: usize,
     /// The extra steps charged for each Luau interrupt.
     extra_steps: usize,
@@ -36,7 +36,7 @@ pub(super) struct Meter {
     pub(super) abort_error: Option<String>,
 }
 
-impl Meter {
+impl ScriptResourceMeter {
     /// Returns a meter for a script with this much bytecode.
     pub(super) fn new(code_bytes: usize, is_late: Box<dyn Fn() -> bool>) -> Self {
         Self {
@@ -52,14 +52,14 @@ impl Meter {
     }
 
     /// Ends the script because it has exceeded a limit.
-    pub(super) fn limit_error(&mut self, limit: &str) -> Error {
+    pub(super) fn abort_for_exceeded_limit(&mut self, limit: &str) -> Error {
         self.abort(format!(
             "ERR the script exceeded its limit of {limit}; nothing was applied."
         ))
     }
 
-    pub(super) fn out_of_memory(&mut self) -> Error {
-        self.limit_error(&format!("{} MiB of memory", MEMORY_BYTES_MAX >> 20))
+    pub(super) fn abort_for_memory_limit(&mut self) -> Error {
+        self.abort_for_exceeded_limit(&format!("{} MiB of memory", MEMORY_BYTES_MAX >> 20))
     }
 
     /// Charges CPU steps. Fails if the script was aborted, or has exceeded its step or time limit.
@@ -68,16 +68,16 @@ impl Meter {
         if let Some(error) = &self.abort_error {
             Err(Error::runtime(error))
         } else if self.steps > STEPS_MAX {
-            Err(self.limit_error(&format!("{STEPS_MAX} steps")))
+            Err(self.abort_for_exceeded_limit(&format!("{STEPS_MAX} steps")))
         } else if self.is_late.as_ref().is_some_and(|is_late| is_late()) {
-            Err(self.limit_error("time"))
+            Err(self.abort_for_exceeded_limit("time"))
         } else {
             Ok(())
         }
     }
 
     /// Charges at least `extra_steps` additional steps for every later interrupt.
-    pub(super) fn raise_step_cost(&mut self, extra_steps: usize) {
+    pub(super) fn raise_steps_per_interrupt(&mut self, extra_steps: usize) {
         self.extra_steps = self.extra_steps.max(extra_steps.min(STEPS_MAX));
     }
 
@@ -89,13 +89,14 @@ impl Meter {
     /// Handles a Luau interrupt: charges one step, plus the memory allocated since the previous interrupt.
     ///
     /// Garbage collection runs only here, because automatic runs would hide allocations from the meter.
-    pub(super) fn on_interrupt(&mut self, lua: &Lua) -> Result<()> {
+    pub(super) fn charge_step_and_heap_growth(&mut self, lua: &Lua) -> Result<()> {
         let before = std::mem::replace(&mut self.heap_bytes, lua.used_memory());
         self.charge_steps(
             1 + self.extra_steps + self.heap_bytes.saturating_sub(before) / BYTES_PER_CPU_STEP,
         )?;
         if self.heap_bytes > GC_HEAP_BYTES_MIN.max(self.live_bytes + self.live_bytes / 2) {
-            lua.gc_collect().map_err(|_| self.out_of_memory())?;
+            lua.gc_collect()
+                .map_err(|_| self.abort_for_memory_limit())?;
             lua.gc_stop();
             self.heap_bytes = lua.used_memory();
             self.live_bytes = self.heap_bytes;
@@ -107,22 +108,26 @@ impl Meter {
 
 /// Limits the bytes that a script causes to be allocated outside the Lua VM. A table can reference one string
 /// any number of times, so the VM's own memory limit does not bound the copies.
-pub(super) struct ByteBudget {
+pub(super) struct HostAllocationBudget {
     label: &'static str,
     used: usize,
 }
 
-impl ByteBudget {
+impl HostAllocationBudget {
     pub(super) const fn new(label: &'static str) -> Self {
         Self { label, used: 0 }
     }
 
     /// Counts an element of this many bytes. Call it before the bytes are copied.
-    pub(super) fn charge_bytes(&mut self, bytes: usize, meter: &mut Meter) -> Result<()> {
+    pub(super) fn charge_bytes(
+        &mut self,
+        bytes: usize,
+        meter: &mut ScriptResourceMeter,
+    ) -> Result<()> {
         self.used += ELEMENT_OVERHEAD_BYTES + bytes;
         if self.used > HOST_ALLOCATION_BYTES_MAX {
             let limit = format!("{} MiB of {}", HOST_ALLOCATION_BYTES_MAX >> 20, self.label);
-            return Err(meter.limit_error(&limit));
+            return Err(meter.abort_for_exceeded_limit(&limit));
         }
         meter.charge_steps(1 + bytes / BYTES_PER_CPU_STEP)
     }

@@ -5,7 +5,7 @@
 use bytes::Bytes;
 use mlua::{IntoLua, Lua, LuaString, Result, Value};
 
-use super::limits::{ByteBudget, Meter};
+use super::limits::{HostAllocationBudget, ScriptResourceMeter};
 use crate::resp::{Reply, format_double};
 
 /// The maximum depth of the tables in a script's reply.
@@ -42,21 +42,21 @@ pub(super) fn format_printf_g(number: f64, digits: u8) -> String {
 }
 
 /// Truncates a string and replaces its line breaks, for use in an error or status reply.
-pub(super) fn single_line(text: &LuaString) -> String {
+pub(super) fn truncate_to_single_line(text: &LuaString) -> String {
     let bytes = text.as_bytes();
     String::from_utf8_lossy(&bytes[..bytes.len().min(LINE_BYTES_MAX)]).replace(['\r', '\n'], " ")
 }
 
 /// Converts between Redis replies and Lua values, and charges the work to the script's limits.
-pub(super) struct Converter<'a> {
+pub(super) struct LuaReplyConverter<'a> {
     pub(super) lua: &'a Lua,
-    pub(super) meter: &'a mut Meter,
-    pub(super) budget: &'a mut ByteBudget,
+    pub(super) meter: &'a mut ScriptResourceMeter,
+    pub(super) budget: &'a mut HostAllocationBudget,
     /// True after `redis.setresp(3)`.
     pub(super) is_resp3: bool,
 }
 
-impl Converter<'_> {
+impl LuaReplyConverter<'_> {
     /// Converts an argument of `redis.call`. `None` if it is neither a string nor a number.
     pub(super) fn lua_to_argument(&mut self, value: &Value) -> Result<Option<Bytes>> {
         if let Some(text) = value.as_string() {
@@ -147,11 +147,11 @@ impl Converter<'_> {
         };
         if depth >= DEPTH_MAX {
             let limit = format!("{DEPTH_MAX} nested tables in its reply");
-            return Err(self.meter.limit_error(&limit));
+            return Err(self.meter.abort_for_exceeded_limit(&limit));
         }
         for (tag, kind) in [("err", Reply::Error as fn(_) -> _), ("ok", Reply::Status)] {
             if let Value::String(text) = table.raw_get(tag)? {
-                let text = single_line(&text);
+                let text = truncate_to_single_line(&text);
                 self.budget.charge_bytes(text.len(), self.meter)?;
                 return Ok(kind(text));
             }

@@ -4,12 +4,14 @@ use bytes::Bytes;
 use mlua::{Error, Lua, MultiValue, Result, Value as LuaValue};
 
 use super::{
-    limits::{BYTES_PER_CPU_STEP, ByteBudget, MEMORY_BYTES_MAX, Meter},
-    lua_conversion::Converter,
+    limits::{BYTES_PER_CPU_STEP, HostAllocationBudget, MEMORY_BYTES_MAX, ScriptResourceMeter},
+    lua_conversion::LuaReplyConverter,
 };
 use crate::{
-    command::{self, BlockingPop, CommandSpec, CostModel, Handler, KeyCommand, ServerCommand},
-    commands::{Env, clock_unsynced_error},
+    command::{
+        self, BlockingPop, CommandHandler, CommandSpec, CpuCostModel, KeyCommand, ServerCommand,
+    },
+    commands::{CommandEnv, clock_unsynced_error},
     resp::Reply,
     value::{KeyState, Value},
 };
@@ -22,16 +24,21 @@ pub(super) struct ScriptKeyState {
     key: Option<Bytes>,
     /// A working copy of the key's state. Its `changed` flag reflects only this script's writes.
     pub(super) state: KeyState,
-    pub(super) env: Env,
+    pub(super) env: CommandEnv,
     writes: bool,
     /// True after `redis.setresp(3)`.
     pub(super) is_resp3: bool,
     calls: usize,
-    command_budget: ByteBudget,
+    command_budget: HostAllocationBudget,
 }
 
 impl ScriptKeyState {
-    pub(super) fn new(key: Option<&Bytes>, state: &KeyState, env: Env, writes: bool) -> Self {
+    pub(super) fn new(
+        key: Option<&Bytes>,
+        state: &KeyState,
+        env: CommandEnv,
+        writes: bool,
+    ) -> Self {
         Self {
             key: key.cloned(),
             state: KeyState {
@@ -42,7 +49,7 @@ impl ScriptKeyState {
             writes,
             is_resp3: false,
             calls: 0,
-            command_budget: ByteBudget::new("commands and their replies"),
+            command_budget: HostAllocationBudget::new("commands and their replies"),
         }
     }
 
@@ -51,12 +58,12 @@ impl ScriptKeyState {
     pub(super) fn pcall(
         &mut self,
         lua: &Lua,
-        meter: &mut Meter,
+        meter: &mut ScriptResourceMeter,
         lua_args: MultiValue,
     ) -> Result<LuaValue> {
         self.calls += 1;
         if self.calls > CALLS_MAX {
-            return Err(meter.limit_error(&format!("{CALLS_MAX} commands")));
+            return Err(meter.abort_for_exceeded_limit(&format!("{CALLS_MAX} commands")));
         }
         let mut converter = self.converter(lua, meter);
         let argv = lua_args
@@ -78,8 +85,12 @@ impl ScriptKeyState {
         self.converter(lua, meter).reply_to_lua(reply)
     }
 
-    fn converter<'a>(&'a mut self, lua: &'a Lua, meter: &'a mut Meter) -> Converter<'a> {
-        Converter {
+    fn converter<'a>(
+        &'a mut self,
+        lua: &'a Lua,
+        meter: &'a mut ScriptResourceMeter,
+    ) -> LuaReplyConverter<'a> {
+        LuaReplyConverter {
             lua,
             meter,
             budget: &mut self.command_budget,
@@ -87,7 +98,11 @@ impl ScriptKeyState {
         }
     }
 
-    fn dispatch_command(&mut self, argv: &[Bytes], meter: &mut Meter) -> Result<Reply> {
+    fn dispatch_command(
+        &mut self,
+        argv: &[Bytes],
+        meter: &mut ScriptResourceMeter,
+    ) -> Result<Reply> {
         let command = match command::lookup_and_check_arity(argv) {
             Ok(command) => command,
             Err(_)
@@ -103,8 +118,11 @@ impl ScriptKeyState {
         let arguments = &argv[1..];
         let is_forbidden = command.may_write() && !self.writes;
         match command.handler {
-            Handler::Key(apply, split) => {
-                self.check_keys(split.split_arguments(arguments).map(|part| &part[0]), meter)?;
+            CommandHandler::Key(apply, split) => {
+                self.check_only_declared_key(
+                    split.split_arguments(arguments).map(|part| &part[0]),
+                    meter,
+                )?;
                 if is_forbidden {
                     return Ok(read_only_error());
                 }
@@ -123,8 +141,11 @@ impl ScriptKeyState {
                 })
             }
             // A script cannot wait, so a blocking pop makes one attempt.
-            Handler::Pop(pop) => {
-                self.check_keys(command.keys_of(argv).into_iter().flatten(), meter)?;
+            CommandHandler::Pop(pop) => {
+                self.check_only_declared_key(
+                    command.extract_keys(argv).into_iter().flatten(),
+                    meter,
+                )?;
                 if let Err(error) = BlockingPop::parse_args(arguments) {
                     return Ok(error);
                 }
@@ -137,12 +158,12 @@ impl ScriptKeyState {
                     meter,
                 )
             }
-            Handler::Keyspace(_) | Handler::CrossKey => Err(reject_other_key(
+            CommandHandler::Keyspace(_) | CommandHandler::CrossKey => Err(reject_other_key(
                 &format!("'{}' uses several keys", command.name),
                 meter,
             )),
-            Handler::Server(command) => Ok(self.run_keyless(command, arguments)),
-            Handler::Script(_) | Handler::Exec | Handler::Subscription(_) => {
+            CommandHandler::Server(command) => Ok(self.run_keyless_command(command, arguments)),
+            CommandHandler::Script(_) | CommandHandler::Exec | CommandHandler::Subscription(_) => {
                 Ok(not_allowed_error())
             }
         }
@@ -152,14 +173,14 @@ impl ScriptKeyState {
         &mut self,
         step: &KeyCommand,
         cost: usize,
-        meter: &mut Meter,
+        meter: &mut ScriptResourceMeter,
     ) -> Result<Reply> {
         meter.charge_steps(cost)?;
         let reply = step.run(&mut self.state, &mut self.env);
         // `SETRANGE` and `SETBIT` make a large string from short arguments.
         if matches!(&self.state.value, Some(Value::String(bytes)) if bytes.len() > MEMORY_BYTES_MAX)
         {
-            return Err(meter.out_of_memory());
+            return Err(meter.abort_for_memory_limit());
         }
         Ok(reply)
     }
@@ -176,17 +197,17 @@ impl ScriptKeyState {
         };
         let passes = match command.cost {
             // Each byte of a pattern may be tried on each byte of a name.
-            CostModel::Pattern => args.iter().map(Bytes::len).sum(),
-            CostModel::Bits => 64,
-            CostModel::Linear | CostModel::Offset | CostModel::Count => 1,
+            CpuCostModel::Pattern => args.iter().map(Bytes::len).sum(),
+            CpuCostModel::Bits => 64,
+            CpuCostModel::Linear | CpuCostModel::Offset | CpuCostModel::Count => 1,
         };
         elements + bytes.saturating_mul(passes) / BYTES_PER_CPU_STEP
     }
 
-    fn check_keys<'a>(
+    fn check_only_declared_key<'a>(
         &self,
         mut keys: impl Iterator<Item = &'a Bytes>,
-        meter: &mut Meter,
+        meter: &mut ScriptResourceMeter,
     ) -> Result<()> {
         let Some(other) = keys.find(|key| Some(*key) != self.key.as_ref()) else {
             return Ok(());
@@ -198,7 +219,7 @@ impl ScriptKeyState {
         ))
     }
 
-    fn run_keyless(&self, command: ServerCommand, args: &[Bytes]) -> Reply {
+    fn run_keyless_command(&self, command: ServerCommand, args: &[Bytes]) -> Reply {
         match (command, args) {
             (ServerCommand::Ping, []) => Reply::Simple("PONG"),
             (ServerCommand::Ping | ServerCommand::Echo, [text]) => Reply::Bulk(text.clone()),
@@ -229,7 +250,7 @@ fn wrong_arity() -> Reply {
 }
 
 /// Aborts a script that accesses any key other than `KEYS[1]`.
-fn reject_other_key(why: &str, meter: &mut Meter) -> Error {
+fn reject_other_key(why: &str, meter: &mut ScriptResourceMeter) -> Error {
     meter.abort(format!(
         "ERR only one key changes at a time: a script may use only KEYS[1], but {why}; nothing \
          was applied."

@@ -15,8 +15,8 @@ use mlua::{
 
 use super::{
     interrupt_checks, json,
-    limits::{BYTES_PER_CPU_STEP, ByteBudget, MEMORY_BYTES_MAX, Meter},
-    lua_conversion::{self, Converter},
+    limits::{BYTES_PER_CPU_STEP, HostAllocationBudget, MEMORY_BYTES_MAX, ScriptResourceMeter},
+    lua_conversion::{self, LuaReplyConverter},
     redis_call::ScriptKeyState,
 };
 use crate::{resp::Reply, value::KeyState};
@@ -80,13 +80,13 @@ pub(super) fn run(
     keys: &[Bytes],
     args: &[Bytes],
     access: ScriptKeyState,
-    meter: Meter,
+    meter: ScriptResourceMeter,
 ) -> ScriptOutcome {
     // Take the VM out of the thread-local cache, so that it is not reused after a panic.
     let vm = IDLE_VM.take().unwrap_or_else(|| {
         LuaVm::new().expect("the library is valid, and has no limit of memory yet")
     });
-    vm.running.replace(Some(RunState {
+    vm.running.replace(Some(RunningScriptState {
         access,
         meter,
         line: None,
@@ -101,8 +101,8 @@ pub(super) fn run(
         }
     });
     // Luau itself fails only when out of memory. Any other limit has already set `abort_error`.
-    let result = result.unwrap_or_else(|_| Err(run.meter.out_of_memory().to_string()));
-    let is_clean = vm.set_arguments(Value::Nil, Value::Nil).is_ok();
+    let result = result.unwrap_or_else(|_| Err(run.meter.abort_for_memory_limit().to_string()));
+    let is_clean = vm.set_keys_and_argv(Value::Nil, Value::Nil).is_ok();
     if is_clean && run.meter.abort_error.is_none() && vm.lua.used_memory() <= IDLE_HEAP_BYTES_MAX {
         IDLE_VM.set(Some(vm));
     }
@@ -114,19 +114,19 @@ pub(super) fn run(
 }
 
 /// The state of the script that is running.
-struct RunState {
+struct RunningScriptState {
     access: ScriptKeyState,
-    meter: Meter,
+    meter: ScriptResourceMeter,
     /// The line of the error that the script has not caught.
     line: Option<usize>,
 }
 
-impl RunState {
+impl RunningScriptState {
     fn return_value_to_reply(&mut self, lua: &Lua, value: &Value) -> Result<Reply> {
-        let mut converter = Converter {
+        let mut converter = LuaReplyConverter {
             lua,
             meter: &mut self.meter,
-            budget: &mut ByteBudget::new("reply"),
+            budget: &mut HostAllocationBudget::new("reply"),
             is_resp3: self.access.is_resp3,
         };
         converter.lua_to_reply(value, 0)
@@ -140,7 +140,7 @@ impl RunState {
                 .as_string()
                 .is_some_and(|text| *text == OUT_OF_MEMORY_MESSAGE)
         {
-            return Err(self.meter.out_of_memory());
+            return Err(self.meter.abort_for_memory_limit());
         }
         Ok(())
     }
@@ -151,9 +151,11 @@ impl RunState {
         if let Some(table) = error.as_table()
             && let Value::String(text) = table.raw_get("err")?
         {
-            return Ok(lua_conversion::single_line(&text));
+            return Ok(lua_conversion::truncate_to_single_line(&text));
         }
-        let text = error.as_string().map(lua_conversion::single_line);
+        let text = error
+            .as_string()
+            .map(lua_conversion::truncate_to_single_line);
         let text = text.unwrap_or_else(|| "unknown error".to_owned());
         // Capitalise this message, as Redis does.
         let text = text.replace(
@@ -164,7 +166,7 @@ impl RunState {
     }
 }
 
-type SharedRunState = Rc<RefCell<Option<RunState>>>;
+type SharedRunState = Rc<RefCell<Option<RunningScriptState>>>;
 
 struct LuaVm {
     /// The global variables of scripts.
@@ -195,7 +197,7 @@ impl LuaVm {
         let metered = Rc::clone(&running);
         lua.set_interrupt(move |lua| {
             if let Some(run) = &mut *metered.borrow_mut() {
-                run.meter.on_interrupt(lua)?;
+                run.meter.charge_step_and_heap_growth(lua)?;
             }
             Ok(VmState::Continue)
         });
@@ -207,7 +209,7 @@ impl LuaVm {
         })
     }
 
-    fn set_arguments(&self, keys: Value, args: Value) -> Result<()> {
+    fn set_keys_and_argv(&self, keys: Value, args: Value) -> Result<()> {
         self.globals.set_readonly(false);
         self.globals.raw_set("KEYS", keys)?;
         self.globals.raw_set("ARGV", args)?;
@@ -239,7 +241,7 @@ impl LuaVm {
             // Luau takes a seed of 31 bits.
             run.access.env.random() >> 33
         });
-        self.set_arguments(
+        self.set_keys_and_argv(
             self.create_string_array(keys)?,
             self.create_string_array(args)?,
         )?;
@@ -264,7 +266,7 @@ impl NativeFunctions<'_> {
     fn register_function<A: FromLuaMulti, R: IntoLua>(
         &self,
         name: &str,
-        native: impl Fn(&Lua, &mut RunState, A) -> Result<R> + 'static,
+        native: impl Fn(&Lua, &mut RunningScriptState, A) -> Result<R> + 'static,
     ) -> Result<()> {
         let running = Rc::clone(self.running);
         let function = self.lua.create_function(move |lua, args: MultiValue| {
@@ -279,7 +281,7 @@ impl NativeFunctions<'_> {
                 Ok(value) => return Ok((value, None)),
                 Err(Error::RuntimeError(message)) => message,
                 Err(Error::MemoryError(_) | Error::StackError) => {
-                    run.meter.out_of_memory().to_string()
+                    run.meter.abort_for_memory_limit().to_string()
                 }
                 Err(other) => other.to_string(),
             };
@@ -316,11 +318,12 @@ impl NativeFunctions<'_> {
         })?;
         self.register_function("spend", |_, run, steps| {
             run.meter
-                .charge_steps(saturating_steps(steps))
+                .charge_steps(float_to_step_count(steps))
                 .map(|()| true)
         })?;
         self.register_function("weigh", |_, run, steps| {
-            run.meter.raise_step_cost(saturating_steps(steps));
+            run.meter
+                .raise_steps_per_interrupt(float_to_step_count(steps));
             Ok(true)
         })?;
         self.register_function("caught", |_, run, error: Value| {
@@ -344,7 +347,7 @@ impl NativeFunctions<'_> {
     clippy::cast_sign_loss,
     reason = "the cast saturates"
 )]
-fn saturating_steps(steps: f64) -> usize {
+fn float_to_step_count(steps: f64) -> usize {
     if steps.is_nan() {
         usize::MAX
     } else {

@@ -10,7 +10,7 @@ const NOW_MS: u64 = 1_700_000_000_123;
 /// The key `k`, and a clock.
 struct TestKey {
     state: KeyState,
-    env: Env,
+    env: CommandEnv,
 }
 
 fn words(text: &str) -> Vec<Bytes> {
@@ -47,7 +47,7 @@ fn show(reply: &Reply) -> String {
 
 impl TestKey {
     fn new() -> Self {
-        let mut env = Env::new(7);
+        let mut env = CommandEnv::new(7);
         env.time_ms = Some(NOW_MS);
         Self {
             state: KeyState::default(),

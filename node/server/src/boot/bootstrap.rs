@@ -84,7 +84,7 @@ pub(super) fn check_stored_version(
 ) -> Result<(), ServeError> {
     let stored = read_meta(config, engine, META_CONFIG_KEY)?;
     let stored = stored.and_then(|bytes| ClusterConfig::from_bytes(&bytes).ok());
-    if stored.is_some_and(|stored| stored.check_version().is_err()) {
+    if stored.is_some_and(|stored| stored.check_upgrade_finalized().is_err()) {
         let dir = config.data_dir.clone();
         return Err(OpenError::NotFinalized { dir }.into());
     }
@@ -214,7 +214,7 @@ pub(super) fn adopt_join_response(
         Ring::from_bytes(&join_response.ring).map_err(|error| invalid_response(&error))?;
     let cluster_config = ClusterConfig::from_bytes(&join_response.config)
         .map_err(|error| invalid_response(&error))?;
-    cluster_config.check_version().map_err(|error| {
+    cluster_config.check_upgrade_finalized().map_err(|error| {
         ServeError::invalid_config(&format!("this node has not joined: {error}"))
     })?;
     let bootstrap = InitialClusterInfo {
@@ -308,7 +308,7 @@ fn from_configured_members(
     if ring.partitions() != initial_ring.partitions() {
         differences.push("cluster.partitions".to_owned());
     }
-    if ring.replicas_max() != initial_ring.replicas_max() {
+    if ring.replicas_possible_now() != initial_ring.replicas_possible_now() {
         differences.push("cluster.replicas_max".to_owned());
     }
     for member in initial_ring.members() {

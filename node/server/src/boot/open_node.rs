@@ -9,7 +9,7 @@ use std::{net::SocketAddr, path::Path, sync::Arc};
 
 use quorate_client::{tls::Credentials, transport::EndpointKeys};
 use quorate_core::{
-    effect::node_io::{HostStatus, KnownMembers},
+    effect::node_io::{HostStatus, MembersKnownAtStartup},
     model::{limits::Limits, versions::ContextMacKey},
     node::{META_MEMBERS_KEY, Node, Options, StoredClusterState},
     storage::{
@@ -71,7 +71,7 @@ pub(super) struct BootedNode {
 fn choose_engine(config: &NodeConfig) -> Result<EngineKind, ServeError> {
     let setting = config.engine.map(|setting| setting.0);
     Ok(
-        match EngineKind::read_from_directory(&config.data_dir)?.or(setting) {
+        match EngineKind::recorded_engine_kind(&config.data_dir)?.or(setting) {
             Some(kind) => kind,
             None if EngineKind::RocksDb.is_compiled_in() => EngineKind::RocksDb,
             None => EngineKind::Fjall,
@@ -270,14 +270,14 @@ fn known_members(
     config: &NodeConfig,
     engine: &DiskEngine,
     own: &Member,
-) -> Result<KnownMembers, ServeError> {
+) -> Result<MembersKnownAtStartup, ServeError> {
     let listed = config.members.iter().map(MemberConfig::to_ring_member);
     let listed = listed.collect::<Result<Vec<_>, _>>();
     let mut listed = listed.map_err(|error| ServeError::invalid_config(&error))?;
     if listed.is_empty() {
         listed.push(own.clone());
     }
-    Ok(KnownMembers {
+    Ok(MembersKnownAtStartup {
         configured: listed,
         stored: read_meta(config, engine, META_MEMBERS_KEY)?,
         incarnations: read_meta(config, engine, META_INCARNATIONS_KEY)?,

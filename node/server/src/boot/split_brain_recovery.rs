@@ -15,7 +15,7 @@ use std::{
 use bytes::Bytes;
 use quorate_core::{
     cluster::pending_members::JoinResponse,
-    model::key::successor,
+    model::key::next_store_key,
     storage::{
         ScanBounds, Table, Write,
         stale_record_quarantine::{self, QUARANTINE_PREFIX},
@@ -157,7 +157,9 @@ fn check_join_response(
     let config = Ring::from_bytes(&join_response.ring)
         .and_then(|_| ClusterConfig::from_bytes(&join_response.config))
         .map_err(|error| format!("the response is invalid: {error}"))?;
-    config.check_version().map_err(|error| error.to_string())?;
+    config
+        .check_upgrade_finalized()
+        .map_err(|error| error.to_string())?;
     if config.member(me).is_none() {
         return Err("its cluster does not list this node".to_owned());
     }
@@ -203,13 +205,13 @@ fn quarantine_table(
     table: Table,
     now_ms: u64,
 ) -> Result<(), ServeError> {
-    let mut bounds = ScanBounds::new(successor(&[]), Bytes::new(), BATCH_ITEMS, BATCH_BYTES);
+    let mut bounds = ScanBounds::new(next_store_key(&[]), Bytes::new(), BATCH_ITEMS, BATCH_BYTES);
     loop {
         let page = engine.scan(table, &bounds);
         let page = page.map_err(|error| ServeError::store_failure(dir, &error))?;
         let mut writes = Vec::new();
         for (key, value) in page.items {
-            bounds.start = successor(&key);
+            bounds.start = next_store_key(&key);
             if table.holds_records() {
                 let why = QuarantineReason::BeforeRebuild;
                 writes.extend(stale_record_quarantine::move_record(

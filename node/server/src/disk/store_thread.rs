@@ -13,7 +13,7 @@ use std::{
 };
 
 use prometheus_client::metrics::histogram::Histogram;
-use quorate_core::storage::{Command, Completion, Table, Unreadable, Write};
+use quorate_core::storage::{Command, Completion, Table, UnreadableError, Write};
 use quorate_store::{
     self, CommitError, CommitWorker, DiskEngine, DiskReader, Durability, Engine, ScanBounds,
     StoreScanPage, SyncMode,
@@ -89,7 +89,7 @@ pub(crate) fn read(reader: &DiskReader, command: Command) -> Completion {
             value: reader.get(table, &key),
         },
         Command::ReadMany { io_id, keys, .. } => {
-            Completion::read_many(io_id, &keys, |table, key| reader.get(table, key))
+            Completion::execute_read_many(io_id, &keys, |table, key| reader.get(table, key))
         }
         Command::Scan {
             io_id,
@@ -147,11 +147,11 @@ struct TimedEngine {
 }
 
 impl Engine for TimedEngine {
-    fn get(&self, table: Table, key: &[u8]) -> Result<Option<bytes::Bytes>, Unreadable> {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<bytes::Bytes>, UnreadableError> {
         self.engine.get(table, key)
     }
 
-    fn scan(&self, table: Table, bounds: &ScanBounds) -> Result<StoreScanPage, Unreadable> {
+    fn scan(&self, table: Table, bounds: &ScanBounds) -> Result<StoreScanPage, UnreadableError> {
         self.engine.scan(table, bounds)
     }
 

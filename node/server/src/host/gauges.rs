@@ -24,7 +24,7 @@ impl Host {
         );
         let quarantine = node.view().quarantine_totals();
         let received_bytes = node.view().transfer_bytes_received();
-        let site_lags = node.view().site_lags();
+        let site_lags = node.view().replication_lag_by_site();
         let gc_blocker = node.view().gc_blocker();
         let mut peers = config
             .ring

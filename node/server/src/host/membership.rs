@@ -30,7 +30,7 @@ impl Host {
                 // The periodic disk check may not have passed on the newest gaps yet.
                 inner
                     .node
-                    .handle_lost_ranges(inner.store.reader().lost_token_ranges());
+                    .handle_lost_token_ranges(inner.store.reader().lost_token_ranges());
                 inner
                     .node
                     .handle_peer_store_unopenable(now, member, message)
@@ -66,7 +66,7 @@ impl Host {
             .view()
             .config()
             .member(NodeId::from_name(&self.name));
-        member.is_none() && !inner.node.view().has_left()
+        member.is_none() && !inner.node.view().has_left_ring()
     }
 
     /// True while this node is not yet staged or has been removed, and so may only send join requests.

@@ -20,7 +20,7 @@ impl PermissionRecheck {
             return None;
         }
         let waits = matches!(request, Request::Wait(_) | Request::Feed(_));
-        let watched_bucket = match AccessRight::required_for(request).resource {
+        let watched_bucket = match AccessRight::required_for_request(request).resource {
             Resource::Public => None,
             Resource::Bucket(bucket) if waits => Some(bucket.to_owned()),
             Resource::Bucket(_) | Resource::Channel(_) | Resource::Cluster => return None,

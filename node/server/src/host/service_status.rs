@@ -68,7 +68,9 @@ impl Host {
     pub(crate) fn has_quorum(&self, buckets: &[String]) -> Option<bool> {
         let inner = self.lock_state();
         let view = inner.node.view();
-        let mut known = buckets.iter().filter_map(|name| view.has_quorum(name));
+        let mut known = buckets
+            .iter()
+            .filter_map(|name| view.can_reach_bucket_quorum(name));
         Some(known.next()? || known.any(|has_quorum| has_quorum))
     }
 
@@ -111,6 +113,6 @@ impl Host {
 
     /// Advertises this node's address for `protocol` to its peers. `None` withdraws the address.
     pub(crate) fn advertise_address(&self, protocol: ClientProtocol, address: Option<String>) {
-        self.drive_node(|inner, now| inner.node.advertise_address(now, protocol, address));
+        self.drive_node(|inner, now| inner.node.advertise_client_address(now, protocol, address));
     }
 }

@@ -12,7 +12,7 @@ impl Host {
         let me = NodeId::from_name(&self.name);
         let config = self.lock_state().node.view().config().clone();
         let is_turn = is_turn_to_pause_store(&config.ring, me, self.report_time_ms());
-        store.set_reopen_allowed(is_turn);
+        store.allow_reopen_for_reclaim(is_turn);
         // During a rebuild, a quorum may need all other replicas, so none of them should pause.
         let mut members = config.ring.members().iter();
         store.defer_space_reclaim(members.any(|member| config.is_suspended_for_rebuild(member.id)));

@@ -72,7 +72,7 @@ impl HostState {
         if let Err(limit) = open.permit {
             let response = Response::Error(overloaded_error(limit));
             self.node
-                .record_rejection(now, RequestId(id), from, &request, &response);
+                .record_rejected_request(now, RequestId(id), from, &request, &response);
             self.outgoing
                 .push(OutgoingMessage::Response(open, response));
             return;

@@ -155,11 +155,11 @@ pub(crate) fn response_bytes(response: &Response) -> usize {
         let hints = explained.hints.iter().map(|hint| &hint.versions[..]);
         replicas.chain(hints).map(total_value_bytes).sum()
     } else if let Response::Query(page) = response {
-        page.items.iter().map(QueryItem::bytes).sum()
+        page.items.iter().map(QueryItem::estimated_size).sum()
     } else if let Response::Keys(page) = response {
-        page.items.iter().map(KeyItem::bytes).sum()
+        page.items.iter().map(KeyItem::estimated_size).sum()
     } else if let Response::Feed(page) = response {
-        page.changes.iter().map(QueryItem::bytes).sum()
+        page.changes.iter().map(QueryItem::estimated_size).sum()
     } else {
         0
     }

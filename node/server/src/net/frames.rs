@@ -139,7 +139,7 @@ impl FrameStream {
 
     /// Discards the frame whose header has arrived, and returns its id.
     pub(crate) fn skip_body(&mut self) -> Option<u64> {
-        self.reader.skip_frame()
+        self.reader.discard_partial_frame()
     }
 
     /// Appends the complete frames. Returns false if there is none.
@@ -160,7 +160,7 @@ impl FrameStream {
                 }
                 Ok(Some(bytes))
             }
-            None if self.reader.is_at_boundary() => Ok(None),
+            None if self.reader.is_between_frames() => Ok(None),
             None => Err(ReceiveError::Truncated),
         }
     }
@@ -190,7 +190,7 @@ impl FrameStream {
         match frame.kind {
             kind::HELLO_REPLY => {
                 let reply: HelloReply = decode_body(&frame.body)?;
-                reply.check(cluster)?;
+                reply.check_cluster_and_protocol(cluster)?;
                 Ok(reply)
             }
             kind::ERROR => {
@@ -215,7 +215,7 @@ impl FrameStream {
             return Err(HandshakeError::NoHello);
         }
         let hello: Hello = decode_body(&frame.body)?;
-        let agreed = match hello.negotiate(cluster) {
+        let agreed = match hello.negotiate_protocol(cluster) {
             Ok(proto) if proto < oldest.get() => {
                 tracing::warn!(
                     node = hello.name,

@@ -146,7 +146,7 @@ impl AuditEntry {
         principal: &Principal,
         request: &Request,
     ) -> Option<Box<Self>> {
-        let right = AccessRight::required_for(request);
+        let right = AccessRight::required_for_request(request);
         if let Err(error) = access.authorize(principal, right) {
             log_rejection(Some(principal), &describe_request(request), &error.message);
             return None;

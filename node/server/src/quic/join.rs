@@ -354,7 +354,7 @@ pub(crate) async fn on_join_request(
     let record: MemberRecord = decode_body(&request.body)?;
     let JoinStatus { unopenable } = decode_body(&request.body)?;
     let member = record
-        .member()
+        .to_ring_member()
         .map_err(|error| ErrorBody::new(ErrorCode::InvalidArgument, error.to_string()));
     let response = member.and_then(|member| {
         if member.name == name {

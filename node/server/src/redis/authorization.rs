@@ -14,13 +14,13 @@ use quorate_core::{
     message::{Principal, Role},
 };
 use quorate_redis::{
-    command::{AccessScope, CommandSpec},
+    command::{CommandSpec, PermissionScope},
     resp::Reply,
 };
 use quorate_wire::ErrorBody;
 
 fn required_role(command: &CommandSpec, argv: &[Bytes]) -> Role {
-    let may_write_elsewhere = command.scope == AccessScope::SourceDatabase && argv.len() > 3;
+    let may_write_elsewhere = command.scope == PermissionScope::SourceDatabase && argv.len() > 3;
     if command.may_write() && !may_write_elsewhere {
         Role::Write
     } else {
@@ -32,7 +32,7 @@ fn required_role(command: &CommandSpec, argv: &[Bytes]) -> Role {
 pub(super) fn required_database_role(command: &CommandSpec, argv: &[Bytes]) -> Option<Role> {
     matches!(
         command.scope,
-        AccessScope::Database | AccessScope::SourceDatabase
+        PermissionScope::Database | PermissionScope::SourceDatabase
     )
     .then(|| required_role(command, argv))
 }
@@ -54,15 +54,17 @@ pub(super) fn check_command(
     };
     let is_subcommand = |name: &str| argv[1].eq_ignore_ascii_case(name.as_bytes());
     let checked = match command.scope {
-        AccessScope::Database | AccessScope::SourceDatabase => check(Resource::Bucket(bucket)),
-        AccessScope::AllDatabases => check(Resource::Cluster),
-        AccessScope::Admin => access.authorize(user, AccessRight::ADMIN),
-        AccessScope::FirstChannel => check_channels(&argv[1..2]),
-        AccessScope::Channels => check_channels(&argv[1..]),
-        AccessScope::NumSub if is_subcommand("numsub") || is_subcommand("shardnumsub") => {
+        PermissionScope::Database | PermissionScope::SourceDatabase => {
+            check(Resource::Bucket(bucket))
+        }
+        PermissionScope::AllDatabases => check(Resource::Cluster),
+        PermissionScope::Admin => access.authorize(user, AccessRight::ADMIN),
+        PermissionScope::FirstChannel => check_channels(&argv[1..2]),
+        PermissionScope::Channels => check_channels(&argv[1..]),
+        PermissionScope::NumSub if is_subcommand("numsub") || is_subcommand("shardnumsub") => {
             check_channels(&argv[2..])
         }
-        AccessScope::NumSub | AccessScope::Public => check(Resource::Public),
+        PermissionScope::NumSub | PermissionScope::Public => check(Resource::Public),
     };
     // Client libraries match the beginning of this message.
     checked.map_err(|why| {

@@ -11,7 +11,7 @@ use std::{
 
 use bytes::Bytes;
 use quorate_redis::{
-    key_queue::{TIMEOUT_MS, error_reply},
+    key_queue::{NODE_REQUEST_TIMEOUT_MS, error_reply},
     resp::Reply,
 };
 use quorate_wire::{ErrorCode, GetRequest, Limit, Request, Response, WaitRequest, WatchedRead};
@@ -140,7 +140,7 @@ impl Waiter<'_> {
                     unless: unless.clone(),
                 },
                 wait_ms: WAIT_MS,
-                timeout_ms: WAIT_MS + TIMEOUT_MS,
+                timeout_ms: WAIT_MS + NODE_REQUEST_TIMEOUT_MS,
             }));
             match keys.send_long_poll(caller, wait).await {
                 Ok(Response::Got(got)) if got.siblings.iter().any(|one| one.value.is_some()) => {

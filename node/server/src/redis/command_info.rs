@@ -3,7 +3,9 @@
 
 use bytes::Bytes;
 use quorate_redis::{
-    command::{COMMANDS, CommandSpec, Handler, KeyPositions, lookup, lookup_and_check_arity},
+    command::{
+        COMMANDS, CommandHandler, CommandSpec, KeyPositions, lookup, lookup_and_check_arity,
+    },
     resp::Reply,
 };
 
@@ -57,7 +59,7 @@ fn describe_command(command: &CommandSpec) -> Reply {
     if command.may_write() {
         flags.push(Reply::Simple("write"));
         categories.push(Reply::Simple("@write"));
-    } else if keys != KeyPositions::None || matches!(command.handler, Handler::Keyspace(_)) {
+    } else if keys != KeyPositions::None || matches!(command.handler, CommandHandler::Keyspace(_)) {
         flags.push(Reply::Simple("readonly"));
         categories.push(Reply::Simple("@read"));
     }
@@ -93,7 +95,7 @@ fn on_getkeys(argv: &[Bytes]) -> Result<Reply, Reply> {
         return Err(Reply::error("The command has no key arguments"));
     }
     Ok(Reply::bulk_array(
-        command.keys_of(argv).ok_or_else(invalid)?,
+        command.extract_keys(argv).ok_or_else(invalid)?,
     ))
 }
 

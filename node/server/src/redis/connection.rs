@@ -272,7 +272,7 @@ async fn reserve_command_memory(
         ));
     }
     let pool = &frontend.host.buffers.requests.user_share(user);
-    let missing = parser.missing_bytes();
+    let missing = parser.argument_bytes_missing();
     // Limit a connection to half of the pool, but always allow one value of the maximum size.
     let bytes_max = (pool.max() / 2).max(BODY_BYTES_MAX);
     let bytes_max = bytes_max.saturating_sub(queued.total - queued.small_commands);

@@ -6,7 +6,9 @@
 use bytes::Bytes;
 use quorate_core::message::Role;
 use quorate_redis::{
-    command::{CommandSpec, Handler, ReplyCombiner, ScriptSource, ServerCommand, combine_replies},
+    command::{
+        CommandHandler, CommandSpec, ReplyCombiner, ScriptSource, ServerCommand, combine_replies,
+    },
     command_plan::{CommandPlan, check_key_length},
     resp::Reply,
 };
@@ -38,7 +40,7 @@ impl RedisSession {
         command: &CommandSpec,
         argv: &[Bytes],
     ) -> Result<PendingReply, Reply> {
-        if let Handler::Exec = command.handler {
+        if let CommandHandler::Exec = command.handler {
             return Box::pin(self.on_exec()).await;
         }
         self.dispatch(command, argv, TransactionNesting::TopLevel)
@@ -55,19 +57,25 @@ impl RedisSession {
         let arguments = &argv[1..];
         // Box the rarer handlers, so that their futures do not inflate every idle connection.
         let reply = match command.handler {
-            Handler::Key(..) => return self.on_key_command(command, argv).await,
-            Handler::Script(source) => {
+            CommandHandler::Key(..) => return self.on_key_command(command, argv).await,
+            CommandHandler::Script(source) => {
                 return Box::pin(self.on_eval(command, source, arguments)).await;
             }
-            Handler::Pop(pop) => {
+            CommandHandler::Pop(pop) => {
                 let may_wait = nesting == TransactionNesting::TopLevel;
                 Box::pin(self.on_blocking_pop(pop, command.name, arguments, may_wait)).await
             }
-            Handler::Keyspace(command) => Box::pin(self.on_keyspace(command, arguments)).await,
-            Handler::Server(command) => Box::pin(self.on_server_command(command, arguments)).await,
-            Handler::CrossKey => Err(cross_key_error(command)),
+            CommandHandler::Keyspace(command) => {
+                Box::pin(self.on_keyspace(command, arguments)).await
+            }
+            CommandHandler::Server(command) => {
+                Box::pin(self.on_server_command(command, arguments)).await
+            }
+            CommandHandler::CrossKey => Err(cross_key_error(command)),
             // Reached only inside a transaction; at the top level, the callers handle these commands.
-            Handler::Exec | Handler::Subscription(_) => Err(not_in_multi_error(command)),
+            CommandHandler::Exec | CommandHandler::Subscription(_) => {
+                Err(not_in_multi_error(command))
+            }
         };
         reply.map(PendingReply::Ready)
     }
@@ -79,7 +87,7 @@ impl RedisSession {
     ) -> Result<PendingReply, Reply> {
         let database = self.selected_database().await?;
         database.reject_persist_if_bucket_ttl(command)?;
-        let reply = match database.kind.plan(command, argv)? {
+        let reply = match database.kind.plan_command(command, argv)? {
             CommandPlan::Steps(mut steps, joined) if steps.len() == 1 => {
                 let (name, step) = steps.next().expect("there is one step");
                 let receiver = self.frontend.key_queues.submit(

@@ -13,10 +13,12 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use quorate_core::message::Principal;
 use quorate_redis::{
-    Env,
-    command::{CommandSpec, Flag, KeyCommand},
+    CommandEnv,
+    command::{CommandFlag, CommandSpec, KeyCommand},
     command_plan::BucketKind,
-    key_queue::{KeyQueue, Submission, TIMEOUT_MS, error_reply, run_atomically},
+    key_queue::{
+        AtomicCommandGroup, KeyQueue, NODE_REQUEST_TIMEOUT_MS, error_reply, run_atomically,
+    },
     resp::Reply,
     value::KeyState,
 };
@@ -76,7 +78,7 @@ impl Database {
 
     /// Rejects a command that removes a key's expiry if the bucket has a default time to live.
     pub(super) fn reject_persist_if_bucket_ttl(&self, command: &CommandSpec) -> Result<(), Reply> {
-        if self.ttl_ms.is_some() && command.has_flag(Flag::RemovesTtl) {
+        if self.ttl_ms.is_some() && command.has_flag(CommandFlag::RemovesTtl) {
             let message = format!("bucket {} has a ttl, so every key expires", self.bucket);
             return Err(Reply::error(&message));
         }
@@ -136,10 +138,10 @@ pub(super) struct KeyQueues {
 
 struct QueueTable {
     /// For each key that has a task: the submitted Redis commands that the task has not taken yet.
-    submissions: HashMap<BucketAndKey, Vec<Submission<ReplySender>>>,
+    submissions: HashMap<BucketAndKey, Vec<AtomicCommandGroup<ReplySender>>>,
     /// The databases, each with the epoch of the configuration for which it is valid.
     databases: BTreeMap<u32, (u64, Arc<Database>)>,
-    env: Env,
+    env: CommandEnv,
 }
 
 impl KeyQueues {
@@ -160,7 +162,7 @@ impl KeyQueues {
             inner: Mutex::new(QueueTable {
                 submissions: HashMap::new(),
                 databases: BTreeMap::new(),
-                env: Env::new(seed),
+                env: CommandEnv::new(seed),
             }),
         }
     }
@@ -182,7 +184,7 @@ impl KeyQueues {
 
     async fn acquire_request_permit(&self, caller: &RedisCaller) -> Result<Permit, ErrorBody> {
         let permit = timeout(
-            Duration::from_millis(TIMEOUT_MS.into()),
+            Duration::from_millis(NODE_REQUEST_TIMEOUT_MS.into()),
             self.request_permits.acquire(&caller.user),
         );
         let rejected = |_| reject_for_memory(Limit::RequestsInFlight, &self.host.metrics);
@@ -327,7 +329,7 @@ impl KeyQueues {
     ) {
         let (sender, receiver) = oneshot::channel();
         let lease = caller.reply_pool.reserve_without_waiting(0);
-        let job = Submission {
+        let job = AtomicCommandGroup {
             waiter: ReplySender {
                 caller: caller.clone(),
                 sender,
@@ -371,7 +373,7 @@ impl KeyQueues {
         let mut slow: Option<SlowRunPermit> = None;
         loop {
             let steps = [step.clone()];
-            let mut env = Env::new(self.random());
+            let mut env = CommandEnv::new(self.random());
             env.time_ms = self.host.cluster_time_ms();
             let run = move || {
                 env.deadline = Some(cpu_deadline(slow.as_ref()));
@@ -402,7 +404,7 @@ impl KeyQueues {
         (queue_key, mut queue): UnstartedQueue,
         opener: Arc<RedisCaller>,
     ) {
-        let mut env = Env::new(self.random());
+        let mut env = CommandEnv::new(self.random());
         let mut response = None;
         let mut contender =
             self.contention
@@ -416,7 +418,7 @@ impl KeyQueues {
             }
             let keys = self.clone();
             // An expensive batch runs on a thread from the quota of the oldest submission's user.
-            let is_heavy = !queue.can_advance_inline(response.as_ref());
+            let is_heavy = !queue.is_advance_cheap(response.as_ref());
             let payer = queue
                 .oldest_waiter()
                 .filter(|_| is_heavy)
@@ -487,7 +489,7 @@ impl KeyQueues {
         &self,
         queue_key: &BucketAndKey,
         is_idle: bool,
-    ) -> Option<Vec<Submission<ReplySender>>> {
+    ) -> Option<Vec<AtomicCommandGroup<ReplySender>>> {
         let mut inner = self.lock_queue_table();
         let jobs = std::mem::take(inner.submissions.get_mut(queue_key)?);
         if is_idle && jobs.is_empty() {
@@ -576,7 +578,7 @@ impl KeyQueues {
         database: &Database,
     ) -> Result<Vec<u64>, Reply> {
         let name = database.bucket.clone();
-        let request = BucketRequest::Show { name }.with_timeout(TIMEOUT_MS);
+        let request = BucketRequest::Show { name }.with_timeout(NODE_REQUEST_TIMEOUT_MS);
         let response = self
             .send_request(caller, request)
             .await
@@ -593,7 +595,7 @@ impl KeyQueues {
 
     /// Returns the numbers of the databases whose buckets exist.
     pub(super) async fn existing_databases(&self, caller: &RedisCaller) -> Result<Vec<u32>, Reply> {
-        let request = BucketRequest::List.with_timeout(TIMEOUT_MS);
+        let request = BucketRequest::List.with_timeout(NODE_REQUEST_TIMEOUT_MS);
         let response = self
             .send_request(caller, request)
             .await
@@ -618,7 +620,7 @@ impl KeyQueues {
         request: BucketRequest,
     ) -> Result<BucketInfo, ErrorBody> {
         let Response::Bucket(bucket) = self
-            .send_request_as_user(user, request.with_timeout(TIMEOUT_MS))
+            .send_request_as_user(user, request.with_timeout(NODE_REQUEST_TIMEOUT_MS))
             .await?
         else {
             return Err(ErrorBody::new(

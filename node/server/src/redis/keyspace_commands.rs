@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_client::Context;
-use quorate_core::{CursorScope, cursor_position, message::Role};
+use quorate_core::{CursorScope, message::Role, unverified_cursor_position};
 use quorate_redis::{
     command::{
         CommandSpec, DEL, KeyCommand, KeyspaceCommand, ReplyCombiner, SMEMBERS, SetOperation, TYPE,
@@ -12,7 +12,7 @@ use quorate_redis::{
     },
     command_plan::check_key_length,
     glob::Glob,
-    key_queue::{TIMEOUT_MS, error_reply, key_siblings_error},
+    key_queue::{NODE_REQUEST_TIMEOUT_MS, error_reply, key_siblings_error},
     resp::{Reply, argv_memory_bytes},
 };
 use quorate_wire::{
@@ -163,7 +163,7 @@ impl RedisSession {
             bucket: database.bucket.clone(),
             cursor: CursorScope::AnyListing.encode_cursor(&from.to_be_bytes()),
             limit,
-            timeout_ms: TIMEOUT_MS,
+            timeout_ms: NODE_REQUEST_TIMEOUT_MS,
             ..KeysRequest::default()
         });
         let response = self
@@ -174,7 +174,7 @@ impl RedisSession {
         let Response::Keys(mut reply) = response.map_err(|error| error_reply(&error))? else {
             return Err(unexpected_response());
         };
-        reply.cursor = reply.cursor.as_ref().map(cursor_position);
+        reply.cursor = reply.cursor.as_ref().map(unverified_cursor_position);
         // A listing resumes after the cursor's key, or at the cursor's ring token if it has no key.
         let next = |cursor: &Bytes| {
             let token = u64::from_be_bytes(*cursor.first_chunk()?);
@@ -210,7 +210,7 @@ impl RedisSession {
                 .map(|cursor| {
                     let stored = cursor.slice(8..);
                     if database.kind.is_sorted {
-                        record_name::split_item(&stored).0
+                        record_name::split_key_and_sort(&stored).0
                     } else {
                         stored
                     }
@@ -453,7 +453,7 @@ impl RedisSession {
         let get = Request::Get(GetRequest {
             bucket: database.bucket.clone(),
             key,
-            timeout_ms: TIMEOUT_MS,
+            timeout_ms: NODE_REQUEST_TIMEOUT_MS,
             ..GetRequest::default()
         });
         let response = self

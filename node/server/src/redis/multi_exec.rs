@@ -4,7 +4,7 @@ use std::mem::take;
 
 use bytes::Bytes;
 use quorate_redis::{
-    command::{BlockingPop, CommandSpec, Handler, KeyCommand},
+    command::{BlockingPop, CommandHandler, CommandSpec, KeyCommand},
     command_plan::check_key_length,
     resp::Reply,
 };
@@ -300,9 +300,9 @@ impl RedisSession {
         args: &[Bytes],
     ) -> Result<KeyCommand, Reply> {
         database.reject_persist_if_bucket_ttl(command)?;
-        if let Handler::Pop(pop) = command.handler {
+        if let CommandHandler::Pop(pop) = command.handler {
             BlockingPop::parse_args(args).map(|_| pop.non_blocking_pop(args[0].clone()))
-        } else if let Handler::Script(source) = command.handler {
+        } else if let CommandHandler::Script(source) = command.handler {
             let (_, step) = self.prepare_script(command, source, args).await?;
             Ok(step)
         } else {

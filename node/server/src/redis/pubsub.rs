@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, future::pending, iter, sync::Arc};
 
 use bytes::Bytes;
 use quorate_redis::{
-    command::{CommandSpec, Flag, SubscriptionChange, SubscriptionKind},
+    command::{CommandFlag, CommandSpec, SubscriptionChange, SubscriptionKind},
     resp::Reply,
 };
 use tokio::sync::mpsc;
@@ -53,7 +53,7 @@ impl Subscriber {
     /// Returns the error for a command that a subscribed RESP2 connection may not send: its client could not
     /// tell the reply from a message. RESP3 allows all commands.
     pub(super) fn subscribed_mode_error(&self, command: &CommandSpec) -> Option<Reply> {
-        if !self.is_subscribed() || command.has_flag(Flag::WhileSubscribed) {
+        if !self.is_subscribed() || command.has_flag(CommandFlag::WhileSubscribed) {
             return None;
         }
         let name = command.name;

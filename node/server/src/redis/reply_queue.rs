@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use quorate_redis::{
     command::{ReplyCombiner, combine_replies},
-    key_queue::Replies,
+    key_queue::CommandReplies,
     resp::Reply,
 };
 use tokio::sync::{mpsc, oneshot, watch};
@@ -18,7 +18,7 @@ const PIPELINE_MAX: usize = 256;
 pub(super) struct Disconnect;
 
 /// The replies to the commands of one submission, and their memory if it is counted.
-pub(super) type RepliesWithMemoryLease = (Replies, Option<ByteLease>);
+pub(super) type RepliesWithMemoryLease = (CommandReplies, Option<ByteLease>);
 
 /// The reply to a command, or the channel on which it will arrive.
 pub(super) enum PendingReply {
@@ -50,7 +50,7 @@ pub(super) async fn await_single_reply(
 }
 
 /// Returns the reply to a submission of one command.
-pub(super) fn into_single_reply(replies: Replies) -> Reply {
+pub(super) fn into_single_reply(replies: CommandReplies) -> Reply {
     match replies {
         Ok(replies) => replies
             .and_then(|mut replies| replies.pop())

@@ -12,7 +12,7 @@ use std::{
 };
 
 use nix::time::ClockId;
-use quorate_redis::{Deadline, key_queue::DeferReason};
+use quorate_redis::{ExecutionDeadline, key_queue::ScriptDeferReason};
 use quorate_wire::{ErrorBody, ErrorCode, Limit};
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
@@ -87,20 +87,23 @@ impl ScriptLimits {
     pub(super) async fn wait_for_thread_or_memory(
         &self,
         caller: &RedisCaller,
-        shortage: DeferReason,
+        shortage: ScriptDeferReason,
         lease: &mut ByteLease,
         slow: Option<SlowRunPermit>,
     ) -> Result<Option<SlowRunPermit>, ErrorBody> {
-        if slow.is_some() && shortage == DeferReason::Time && !caller.disconnected.is_cancelled() {
+        if slow.is_some()
+            && shortage == ScriptDeferReason::Time
+            && !caller.disconnected.is_cancelled()
+        {
             let seconds = SLOW_TIME_SLICE.as_secs();
             let message = format!(
                 "the commands ran for over {seconds} s; nothing was applied. Send fewer at a time"
             );
             return Err(ErrorBody::new(ErrorCode::InvalidArgument, message));
         }
-        let is_slow = slow.is_some() || shortage == DeferReason::Time;
+        let is_slow = slow.is_some() || shortage == ScriptDeferReason::Time;
         drop(slow);
-        if let DeferReason::Memory(bytes) = shortage {
+        if let ScriptDeferReason::Memory(bytes) = shortage {
             // Release the lease first: runs that hold memory while waiting for more could deadlock.
             *lease = caller.reply_pool.reserve_without_waiting(0);
             let reserved = reserve_with_timeout(&caller.reply_pool, bytes).await;
@@ -133,7 +136,7 @@ pub(super) fn try_reserve_reply_memory(lease: &mut ByteLease, bytes: usize) -> b
 
 /// Returns the deadline of a run on this thread, which gets only the first time slice unless it has the
 /// permit.
-pub(super) fn cpu_deadline(slow: Option<&SlowRunPermit>) -> Arc<dyn Deadline> {
+pub(super) fn cpu_deadline(slow: Option<&SlowRunPermit>) -> Arc<dyn ExecutionDeadline> {
     let time = if slow.is_some() {
         SLOW_TIME_SLICE
     } else {
@@ -156,7 +159,7 @@ struct ThreadDeadline {
     next_check: Mutex<Instant>,
 }
 
-impl Deadline for ThreadDeadline {
+impl ExecutionDeadline for ThreadDeadline {
     fn is_hard_deadline(&self) -> bool {
         self.disconnected.is_some()
     }

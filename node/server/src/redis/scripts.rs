@@ -12,7 +12,7 @@ use std::{
 use bytes::Bytes;
 use quorate_core::message::Role;
 use quorate_redis::{
-    Deadline,
+    ExecutionDeadline,
     command::{CommandSpec, KeyCommand, ScriptSource},
     key_queue::error_reply,
     resp::{ARGUMENT_BYTES_MAX, Reply},
@@ -42,7 +42,7 @@ pub(super) struct SlowScriptTime(Arc<AtomicU64>);
 #[derive(Debug)]
 struct ExpiredDeadline;
 
-impl Deadline for ExpiredDeadline {
+impl ExecutionDeadline for ExpiredDeadline {
     fn has_passed(&self) -> bool {
         true
     }
@@ -87,7 +87,7 @@ impl SlowScriptTime {
                 return Reply::Nil;
             }
             let began = Instant::now();
-            let reply = call.run_until(entry, env, move || began.elapsed() > left);
+            let reply = call.run_with_deadline(entry, env, move || began.elapsed() > left);
             // Measure a first time slice by its CPU deadline, because a busy machine inflates wall time.
             let took = match first_slice {
                 Some(first_slice) if first_slice.has_passed() => {
@@ -111,7 +111,7 @@ impl SlowScriptTime {
 fn compile(source: Bytes) -> Result<Script, Reply> {
     let compiler = thread::Builder::new()
         .name("compiler".to_owned())
-        .stack_size(Script::compile_stack_bytes(&source))
+        .stack_size(Script::stack_bytes_to_compile(&source))
         .spawn(|| Script::compile(source));
     let compiler = compiler.map_err(|error| {
         Reply::Error(format!(

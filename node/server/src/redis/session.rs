@@ -10,11 +10,12 @@ use quorate_core::{
 };
 use quorate_redis::{
     command::{
-        CommandSpec, Flag, Handler, KeyCommand, ScriptSource, ServerCommand, lookup_and_check_arity,
+        CommandFlag, CommandHandler, CommandSpec, KeyCommand, ScriptSource, ServerCommand,
+        lookup_and_check_arity,
     },
-    command_plan::{Steps, check_key_length},
+    command_plan::{PerRecordSteps, check_key_length},
     key_queue::error_reply,
-    resp::{Argv, Reply, argv_memory_bytes, deep_copy},
+    resp::{Argv, Reply, argv_memory_bytes, deep_copy_argv},
 };
 use quorate_wire::Name;
 use tokio::{
@@ -170,7 +171,7 @@ impl RedisSession {
         if let Some(open) = self
             .transaction
             .as_mut()
-            .filter(|_| !command.has_flag(Flag::Immediate))
+            .filter(|_| !command.has_flag(CommandFlag::Immediate))
         {
             let queued = open.push(command, argv, &self.watch, self.frontend.multi);
             open.is_aborted |= queued.is_err();
@@ -178,7 +179,7 @@ impl RedisSession {
                 .queue_reply(queued.err().unwrap_or(Reply::Simple("QUEUED")))
                 .await;
         }
-        if let Handler::Subscription(change) = command.handler {
+        if let CommandHandler::Subscription(change) = command.handler {
             let replies = self
                 .subscriber
                 .change_subscriptions(command.name, change, &argv[1..]);
@@ -187,16 +188,17 @@ impl RedisSession {
             }
             return Ok(());
         }
-        if matches!(command.handler, Handler::Pop(_))
+        if matches!(command.handler, CommandHandler::Pop(_))
             && argv_memory_bytes(&argv[1..]) <= POP_ARGS_BYTES_MAX
         {
-            argv = deep_copy(&argv);
+            argv = deep_copy_argv(&argv);
         }
         self.await_earlier_commands(command, &argv).await?;
         if self.caller.aborted.is_cancelled() {
             return Err(Disconnect);
         }
-        self.is_read_only = !command.may_write() && !matches!(command.handler, Handler::Exec);
+        self.is_read_only =
+            !command.may_write() && !matches!(command.handler, CommandHandler::Exec);
         self.database_role = authorization::required_database_role(command, &argv);
         self.command_start = Instant::now();
         let begun = self.start_command(command, &argv).await;
@@ -204,7 +206,7 @@ impl RedisSession {
             .inspect_err(|error| self.audit_rejection(&argv, error))
             .unwrap_or_else(PendingReply::Ready);
         self.outbox.send(self.client.resp_version, reply).await?;
-        let quits = matches!(command.handler, Handler::Server(ServerCommand::Quit));
+        let quits = matches!(command.handler, CommandHandler::Server(ServerCommand::Quit));
         if quits || self.caller.aborted.is_cancelled() {
             return Err(Disconnect);
         }
@@ -282,7 +284,7 @@ impl RedisSession {
         argv: &[Bytes],
     ) -> Result<&'static CommandSpec, Reply> {
         // A transaction must fail as a whole, so its scripts are rejected when they are queued.
-        if self.user.is_some() && matches!(command.handler, Handler::Script(_)) {
+        if self.user.is_some() && matches!(command.handler, CommandHandler::Script(_)) {
             self.frontend.script_cache()?;
         }
         if self.client.resp_version == 2
@@ -291,7 +293,7 @@ impl RedisSession {
             return Err(rejection);
         }
         match &self.user {
-            _ if command.has_flag(Flag::NoAuth) => Ok(command),
+            _ if command.has_flag(CommandFlag::NoAuth) => Ok(command),
             None => Err(noauth_error()),
             Some(user) => {
                 let bucket = self.frontend.key_queues.bucket_name(self.client.database);
@@ -328,16 +330,20 @@ impl RedisSession {
         command: &CommandSpec,
         argv: &[Bytes],
     ) -> Result<(), Disconnect> {
-        if command.has_flag(Flag::Unordered) {
+        if command.has_flag(CommandFlag::Unordered) {
             return Ok(());
         }
         let database = self.client.database;
         let (key, writes) = match (command.handler, &self.transaction) {
-            (Handler::Key(..), _) => (command.single_queue_key(argv), command.may_write()),
+            (CommandHandler::Key(..), _) => {
+                (command.key_if_single_key_call(argv), command.may_write())
+            }
             // Serialize a connection that has run slow scripts, so that it uses one thread at a time.
             _ if !self.slow_script_time.is_zero() => return self.drain_pipeline().await,
-            (Handler::Script(_), _) => (command.single_queue_key(argv), command.may_write()),
-            (Handler::Exec, Some(open)) if !open.is_multi_key && open.key.is_some() => {
+            (CommandHandler::Script(_), _) => {
+                (command.key_if_single_key_call(argv), command.may_write())
+            }
+            (CommandHandler::Exec, Some(open)) if !open.is_multi_key && open.key.is_some() => {
                 (open.key.as_ref(), true)
             }
             _ => return self.drain_pipeline().await,
@@ -426,7 +432,7 @@ impl RedisSession {
     pub(super) async fn run_key_commands(
         &self,
         database: &Database,
-        mut steps: Steps<'_>,
+        mut steps: PerRecordSteps<'_>,
     ) -> Vec<Reply> {
         let mut replies = Vec::new();
         let mut receivers: VecDeque<oneshot::Receiver<RepliesWithMemoryLease>> = VecDeque::new();

@@ -5,8 +5,8 @@
 
 use bytes::Bytes;
 use quorate_redis::{
-    command::{CommandSpec, Flag, Handler},
-    resp::{Argv, Reply, argv_memory_bytes, deep_copy},
+    command::{CommandFlag, CommandHandler, CommandSpec},
+    resp::{Argv, Reply, argv_memory_bytes, deep_copy_argv},
 };
 
 use crate::{config::MultiKeyTransactionPolicy, memory::pool::SMALL_LEASE_BYTES};
@@ -88,25 +88,25 @@ impl Transaction {
         watch: &WatchState,
         setting: MultiKeyTransactionPolicy,
     ) -> Result<(), Reply> {
-        if command.has_flag(Flag::NoMulti) {
+        if command.has_flag(CommandFlag::NoMulti) {
             return Err(not_in_multi_error(command));
         }
-        if let Handler::CrossKey = command.handler {
+        if let CommandHandler::CrossKey = command.handler {
             return Err(cross_key_error(command));
         }
         let bytes = argv_memory_bytes(&argv);
         let argv = if bytes <= SMALL_LEASE_BYTES {
-            deep_copy(&argv)
+            deep_copy_argv(&argv)
         } else {
             argv
         };
-        let key = command.single_queue_key(&argv).cloned();
+        let key = command.key_if_single_key_call(&argv).cloned();
         if let WatchState::Key { key: watched, .. } = watch {
             self.key.get_or_insert_with(|| watched.clone());
         }
         self.is_multi_key |= match &key {
             Some(key) => self.key.get_or_insert_with(|| key.clone()) != key,
-            None => !command.has_flag(Flag::NoData),
+            None => !command.has_flag(CommandFlag::NoData),
         };
         match (self.is_multi_key, watch, setting) {
             (false, ..) | (true, WatchState::Unwatched, MultiKeyTransactionPolicy::InOrder) => {}

@@ -75,7 +75,7 @@ impl<'a> RingView<'a> {
             state,
             partitions: partitions.collect(),
             nodes: nodes.collect(),
-            home: ring.has_several_sites().then(|| ring.home_site()),
+            home: ring.has_several_sites().then(|| ring.default_bucket_site()),
         }
     }
 }
@@ -303,7 +303,8 @@ mod tests {
         let uuid = |_| NodeUuid::new(1);
         let stable = ClusterConfig::initial(ring(&["n1"], 64));
         assert!(moving_partitions(&stable, &[Placement::new(1)]).is_empty());
-        let under_way = stable.begin_change(ring(&["n2"], 64), Vec::new(), String::new(), uuid);
+        let under_way =
+            stable.begin_ring_change(ring(&["n2"], 64), Vec::new(), String::new(), uuid);
         let before = moving_partitions(&under_way, &[Placement::new(1)]);
         assert_eq!(before.len(), 64);
         assert_eq!(
@@ -317,7 +318,8 @@ mod tests {
         let switched = under_way.switch_reads_to_new_ring(uuid);
         assert_eq!(moving_partitions(&switched, &[Placement::new(1)]), before);
         assert!(
-            moving_partitions(&switched.complete_change(uuid), &[Placement::new(1)]).is_empty()
+            moving_partitions(&switched.complete_ring_change(uuid), &[Placement::new(1)])
+                .is_empty()
         );
     }
 

@@ -39,13 +39,13 @@ use self::{
     encryption::{BackupKeys, RecipientArgs},
     folder::BackupFolder,
     manifest::{BaseBackupRef, BucketBackup, Manifest, ResumePoint},
-    read::{BackupChain, BackupCorruption, ChainArgs, StoredRecord},
+    read::{BackupChain, BackupCorruption, BackupReadArgs, RecordReadResult},
     totals::BackupTotals,
     write::BucketWriter,
 };
 use super::{
-    progress::ProgressTask,
-    progress_counters::BulkTally,
+    progress::ProgressDisplayTask,
+    progress_counters::ProgressCounters,
     record::{BucketScan, ValuePage, bucket_id, check_bucket_not_dropped},
 };
 use crate::cli::{
@@ -84,7 +84,7 @@ pub(crate) struct BackupArgs {
     #[command(flatten)]
     recipients: RecipientArgs,
     #[command(flatten)]
-    chain: ChainArgs,
+    chain: BackupReadArgs,
     #[command(subcommand)]
     subcommand: Option<BackupCommand>,
 }
@@ -98,7 +98,7 @@ enum BackupCommand {
         /// The directory of the backup.
         target: PathBuf,
         #[command(flatten)]
-        chain: ChainArgs,
+        chain: BackupReadArgs,
     },
     /// Show what a backup contains.
     #[command(after_help = examples(&["backup show monday"]))]
@@ -106,7 +106,7 @@ enum BackupCommand {
         /// The directory of the backup.
         target: PathBuf,
         #[command(flatten)]
-        chain: ChainArgs,
+        chain: BackupReadArgs,
     },
 }
 
@@ -149,7 +149,7 @@ impl BackupArgs {
         }
         let (folder, _lock) = BackupFolder::create(target, &keys)?;
         let manifest = match Manifest::read_unfinished(&folder)? {
-            _ if Manifest::exists(&folder)? => {
+            _ if Manifest::finished_backup_exists(&folder)? => {
                 let message = format!(
                     "{} already contains a finished backup; choose a new directory",
                     folder.name()
@@ -183,7 +183,7 @@ impl BackupArgs {
             "start the backup again in a new directory",
         )?;
         manifest.save_unfinished(&folder)?;
-        warn_of_hints(client).await?;
+        warn_of_undelivered_hints(client).await?;
         let advice = if keys.encrypts() && !keys.decrypts() {
             "run the same command with --identity FILE to resume the backup"
         } else {
@@ -195,7 +195,7 @@ impl BackupArgs {
                 exit(130);
             }
         });
-        let copied = copy_buckets(client, manifest, folder, base_chain, retry_for).await;
+        let copied = back_up_buckets(client, manifest, folder, base_chain, retry_for).await;
         interrupted.abort();
         let manifest = copied.map_err(|mut failure| {
             failure.advice = Some(advice.to_owned());
@@ -294,17 +294,17 @@ impl BackupArgs {
 }
 
 /// Copies the chosen buckets, and finishes the backup.
-async fn copy_buckets(
+async fn back_up_buckets(
     client: &Client,
     mut manifest: Manifest,
     folder: BackupFolder,
     base_chain: Option<BackupChain>,
     retry_for: Option<Duration>,
 ) -> Result<Manifest, Failure> {
-    let tally = Arc::new(BulkTally::default());
+    let tally = Arc::new(ProgressCounters::default());
     let position = Arc::new(AtomicU64::new(0));
     let count = manifest.selected_buckets.len() as u64;
-    let progress = ProgressTask::start(tally.clone(), "keys", {
+    let progress = ProgressDisplayTask::start_display(tally.clone(), "keys", {
         let position = position.clone();
         move || Some((position.load(Ordering::Relaxed), count << 32))
     });
@@ -316,14 +316,16 @@ async fn copy_buckets(
         if part.is_some_and(|part| part.resume_at.is_none()) {
             continue;
         }
-        let job = BucketCopy {
+        let job = BucketBackupTask {
             folder: folder.clone(),
             base_chain: base_chain.clone(),
             name,
             progress_start: (at as u64) << 32,
             retry_for,
         };
-        match Box::pin(job.copy_unless_dropped(client, manifest.clone(), &tally, &position)).await {
+        match Box::pin(job.copy_bucket_unless_dropped(client, manifest.clone(), &tally, &position))
+            .await
+        {
             Ok(now) => manifest = now,
             Err(failure) => {
                 copied = Err(failure);
@@ -331,9 +333,9 @@ async fn copy_buckets(
             }
         }
     }
-    progress.end().await;
+    progress.stop_display().await;
     copied?;
-    manifest.access = access_rules::fetch(client, retry_for).await?;
+    manifest.access = access_rules::fetch_access_rules(client, retry_for).await?;
     manifest.ended = Some(now_rfc3339());
     manifest.save_finished(&folder)?;
     Ok(manifest)
@@ -341,7 +343,7 @@ async fn copy_buckets(
 
 /// The task of copying one bucket.
 #[derive(Clone)]
-struct BucketCopy {
+struct BucketBackupTask {
     folder: Arc<BackupFolder>,
     base_chain: Arc<Option<BackupChain>>,
     name: String,
@@ -350,14 +352,14 @@ struct BucketCopy {
     retry_for: Option<Duration>,
 }
 
-impl BucketCopy {
+impl BucketBackupTask {
     /// Copies the bucket into the backup. If a user drops the bucket meanwhile, removes its files from
     /// the backup. If the bucket was also created again, copies the new bucket from the beginning.
-    async fn copy_unless_dropped(
+    async fn copy_bucket_unless_dropped(
         self,
         client: &Client,
         mut manifest: Manifest,
-        tally: &BulkTally,
+        tally: &ProgressCounters,
         position: &AtomicU64,
     ) -> Result<Manifest, Failure> {
         loop {
@@ -395,7 +397,7 @@ impl BucketCopy {
         mut self,
         client: &Client,
         manifest: &mut Manifest,
-        tally: &BulkTally,
+        tally: &ProgressCounters,
         position: &AtomicU64,
     ) -> Result<(), Failure> {
         let name = self.name.clone();
@@ -407,7 +409,8 @@ impl BucketCopy {
             None => {
                 let settings = client.admin().bucket(&name).await?;
                 if let Some(chain) = &*self.base_chain {
-                    changed = changed_keys::since_backup(client, chain, &settings).await;
+                    changed =
+                        changed_keys::keys_changed_since_backup(client, chain, &settings).await;
                 }
                 let cursor = match &changed {
                     Some((_, cursor)) => Some(cursor.clone()),
@@ -521,7 +524,7 @@ fn now_rfc3339() -> String {
 
 /// Warns if nodes hold hints. A key that exists only in hints is not listed, so the backup misses
 /// it.
-async fn warn_of_hints(client: &Client) -> Result<(), Failure> {
+async fn warn_of_undelivered_hints(client: &Client) -> Result<(), Failure> {
     let status = client.admin().status().await?;
     let hints: u64 = status.nodes.iter().map(|node| node.hints_held).sum();
     if hints != 0 {
@@ -546,7 +549,7 @@ fn print_summary(
         totals.keys += part.keys;
         totals.siblings += part.siblings;
         totals.bytes += part.bytes;
-        totals.add_unreadable(part, |_| true);
+        totals.add_unreadable_keys(part, |_| true);
     }
     let exit = totals.exit_code();
     out.print(totals.to_json(began), || {
@@ -583,15 +586,15 @@ fn verify(chain: &BackupChain, out: &mut Out) -> Result<u8, Failure> {
     for part in &chain.newest_manifest().buckets {
         let bucket = &part.settings.name;
         let corruption = RefCell::new(BackupCorruption::default());
-        for ((_, key), found) in chain.records(bucket, &corruption) {
+        for ((_, key), found) in chain.newest_records(bucket, &corruption) {
             match found {
-                StoredRecord::Intact(record) if record.siblings.is_empty() => {}
-                StoredRecord::Intact(record) => totals.count_record(&record),
-                StoredRecord::Corrupt => totals.count_corrupt(bucket, key),
+                RecordReadResult::Intact(record) if record.siblings.is_empty() => {}
+                RecordReadResult::Intact(record) => totals.count_record(&record),
+                RecordReadResult::Corrupt => totals.count_corrupt_key(bucket, key),
             }
         }
         totals.add_corruption(corruption.into_inner());
-        totals.add_unreadable(part, |_| true);
+        totals.add_unreadable_keys(part, |_| true);
     }
     let exit = totals.exit_code();
     out.print(totals.to_json(began), || {

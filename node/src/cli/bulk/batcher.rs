@@ -15,7 +15,7 @@ use tokio::{
 use crate::cli::failure::Failure;
 
 /// The number of keys processed concurrently: enough to have a full batch ready when another one finishes.
-pub(super) const KEYS_IN_PROGRESS: u16 = 2_048;
+pub(super) const CONCURRENT_KEYS_MAX: u16 = 2_048;
 const WRITE_BATCHES_MAX: usize = 3;
 const BATCH_KEYS_MIN: usize = 16;
 const BATCH_KEYS_MAX: usize = 512;
@@ -26,20 +26,20 @@ const GET_BATCH_BYTES_MAX: usize = 64 << 20;
 
 /// The batchers of one bucket. Tasks must not submit concurrent requests for the same key.
 #[derive(Clone, Debug)]
-pub(crate) struct Batchers {
+pub(crate) struct BucketBatchers {
     pub(super) gets: Batcher<Get, GetReply>,
     pub(super) puts: Batcher<Put, WriteReply>,
     pub(super) deletes: Batcher<Delete, WriteReply>,
 }
 
-impl Batchers {
+impl BucketBatchers {
     /// Starts the background tasks, which exit when the last clone is dropped.
-    pub(super) fn start(bucket: &BucketInfo) -> Self {
+    pub(super) fn spawn_batching(bucket: &BucketInfo) -> Self {
         let gets_max = GET_BATCH_BYTES_MAX / bucket.value_bytes_max.max(1) as usize;
         Self {
-            gets: Batcher::start(raw::get_many, 1, gets_max.min(BATCH_KEYS_MAX)),
-            puts: Batcher::start(raw::write_many, WRITE_BATCHES_MAX, BATCH_KEYS_MAX),
-            deletes: Batcher::start(raw::write_many, WRITE_BATCHES_MAX, BATCH_KEYS_MAX),
+            gets: Batcher::spawn_batching(raw::get_many, 1, gets_max.min(BATCH_KEYS_MAX)),
+            puts: Batcher::spawn_batching(raw::write_many, WRITE_BATCHES_MAX, BATCH_KEYS_MAX),
+            deletes: Batcher::spawn_batching(raw::write_many, WRITE_BATCHES_MAX, BATCH_KEYS_MAX),
         }
     }
 }
@@ -53,11 +53,11 @@ pub(super) struct Batcher<O, R> {
 type ReplySender<R> = oneshot::Sender<Result<R, Error>>;
 
 impl<O: Send + 'static, R: Send + 'static> Batcher<O, R> {
-    fn start<F>(send_batch: fn(Vec<O>) -> F, batches_max: usize, keys_max: usize) -> Self
+    fn spawn_batching<F>(send_batch: fn(Vec<O>) -> F, batches_max: usize, keys_max: usize) -> Self
     where
         F: Future<Output = Vec<Result<R, Error>>> + Send + 'static,
     {
-        let (queue, mut queued) = mpsc::channel::<(O, ReplySender<R>)>(KEYS_IN_PROGRESS.into());
+        let (queue, mut queued) = mpsc::channel::<(O, ReplySender<R>)>(CONCURRENT_KEYS_MAX.into());
         tokio::spawn(async move {
             let mut batches = JoinSet::new();
             let mut keys = BATCH_KEYS_MIN;

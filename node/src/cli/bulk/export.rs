@@ -14,7 +14,7 @@ use serde::Serialize;
 use serde_json::value::RawValue;
 
 use super::{
-    progress_counters::BulkTally,
+    progress_counters::ProgressCounters,
     record::{BucketScan, BulkRecord, check_bucket_not_dropped},
 };
 use crate::cli::{
@@ -49,7 +49,7 @@ enum ExportFormat {
 
 /// Counts the keys and values that tsv cannot represent exactly.
 #[derive(Debug, Default)]
-struct TsvLosses {
+struct TsvDataLossCounts {
     siblings: u64,
     expiring: u64,
     conflicts: u64,
@@ -73,8 +73,8 @@ impl ExportArgs {
         retry_for: Option<Duration>,
         out: &mut Out,
     ) -> Result<u8, Failure> {
-        let tally = BulkTally::default();
-        let mut losses = TsvLosses::default();
+        let tally = ProgressCounters::default();
+        let mut losses = TsvDataLossCounts::default();
         let bucket = client.admin().bucket(&self.bucket).await?.pinned();
         if bucket.sorted && self.format == ExportFormat::Tsv {
             return Err(Failure::usage(
@@ -116,7 +116,7 @@ impl ExportArgs {
         &self,
         record: &BulkRecord,
         out: &mut Out,
-        losses: &mut TsvLosses,
+        losses: &mut TsvDataLossCounts,
     ) -> Result<(), Failure> {
         let key = &record.key.key;
         losses.siblings += u64::from(record.siblings.len() > 1);
@@ -146,7 +146,7 @@ impl ExportArgs {
     }
 }
 
-impl TsvLosses {
+impl TsvDataLossCounts {
     fn count_skipped_key(&mut self, key: &[u8], why: &str) {
         if self.skipped == 0 {
             print_note(&format!(

@@ -44,14 +44,14 @@ use self::{
     line_reader::{LineFormat, LineReader, LineResult, decompress_if_gzip},
     redis_snapshot::{SnapshotFile, run_on_new_thread},
     skipped_entries::SkippedEntries,
-    worker::{ImportWorker, LineSource},
+    worker::{ImportInputKind, ImportWorker},
 };
 use super::{
-    batcher::KEYS_IN_PROGRESS,
-    progress::{ProgressTask, wait_for_full_disk_stall},
-    progress_counters::BulkTally,
+    batcher::CONCURRENT_KEYS_MAX,
+    progress::{ProgressDisplayTask, wait_for_full_disk_stall},
+    progress_counters::ProgressCounters,
     record::{RestoreStartTime, check_bucket_not_dropped},
-    restore_marker::Checkpoint,
+    restore_marker::UnfinishedRestoreMarker,
 };
 use crate::cli::{
     failure::Failure,
@@ -115,7 +115,7 @@ pub(crate) struct ImportArgs {
     #[arg(long)]
     swap: bool,
     /// Number of lines to write concurrently. The writes are sent in batches.
-    #[arg(long, default_value_t = KEYS_IN_PROGRESS, value_parser = clap::value_parser!(u16).range(1..=4096))]
+    #[arg(long, default_value_t = CONCURRENT_KEYS_MAX, value_parser = clap::value_parser!(u16).range(1..=4096))]
     concurrency: u16,
 }
 
@@ -126,7 +126,7 @@ struct ImportRun<'a> {
     bucket: BucketInfo,
     retry_for: Option<Duration>,
     began: Instant,
-    tally: Arc<BulkTally>,
+    tally: Arc<ProgressCounters>,
     lines_read: Arc<AtomicU64>,
 }
 
@@ -172,12 +172,12 @@ impl ImportArgs {
         }
         let bucket = client.admin().bucket(&self.bucket).await;
         let bucket = bucket.map_err(|error| self.suggest_strong_bucket(error.into()))?;
-        self.import_into(bucket, client, retry_for)
+        self.import_into_bucket(bucket, client, retry_for)
             .await?
             .print(out)
     }
 
-    async fn import_into(
+    async fn import_into_bucket(
         &self,
         bucket: BucketInfo,
         client: &Client,
@@ -273,7 +273,7 @@ impl ImportArgs {
                 "the input is not UTF-8 text; nothing was imported. If each line is a key, a tab \
                  and a binary value, use --format tsv"
             }
-            (LineFormat::Tsv, None) if is_guessed_tsv && detect_format::has_header(head) => {
+            (LineFormat::Tsv, None) if is_guessed_tsv && detect_format::has_header_row(head) => {
                 "the first line looks like a header with column names; nothing was imported. If \
                  it is a header, select the key column with --key COLUMN. If it is a key and a \
                  value, use --format tsv"
@@ -334,12 +334,12 @@ impl ImportRun<'_> {
         };
         let lacks_sort_keys =
             self.bucket.sorted && self.args.sort.is_none() && !lines.is_export_format();
-        let mut source = LineSource::Values;
+        let mut source = ImportInputKind::Values;
         if lines.is_export_format() {
-            source = LineSource::Export;
+            source = ImportInputKind::Export;
             // JSON may escape one byte as six.
             lines.bytes_max =
-                6 * Limits::default().siblings_bytes(self.bucket.siblings_max) + (1 << 20);
+                6 * Limits::default().total_sibling_bytes_max(self.bucket.siblings_max) + (1 << 20);
         }
         let size = file_size_and_mtime(file.as_ref()).map(|(size, _)| size);
         let lines = lines.spawn_reader_thread(input);
@@ -373,18 +373,22 @@ impl ImportRun<'_> {
         let start =
             RestoreStartTime::fetch_start_time(self.client, Instant::now(), self.retry_for).await?;
         let database = self.args.db.unwrap_or(0);
-        let (lines, skipped) = file.clone().read(database, &self.bucket, start);
-        self.write_with_progress(lines, LineSource::Snapshot, move || file.progress())
-            .await?;
+        let (lines, skipped) = file
+            .clone()
+            .start_reading_database(database, &self.bucket, start);
+        self.write_with_progress(lines, ImportInputKind::Snapshot, move || {
+            file.position_and_file_size()
+        })
+        .await?;
         Ok(self.snapshot_import_report(skipped.await?))
     }
 
     /// Returns the unit for progress messages and the report.
-    const fn progress_unit(&self, source: LineSource) -> &'static str {
+    const fn progress_unit(&self, source: ImportInputKind) -> &'static str {
         match source {
-            LineSource::Values | LineSource::Export => "lines",
-            LineSource::Snapshot if self.bucket.sorted => "items",
-            LineSource::Snapshot => "keys",
+            ImportInputKind::Values | ImportInputKind::Export => "lines",
+            ImportInputKind::Snapshot if self.bucket.sorted => "items",
+            ImportInputKind::Snapshot => "keys",
         }
     }
 
@@ -392,16 +396,16 @@ impl ImportRun<'_> {
     async fn write_with_progress(
         &self,
         lines: mpsc::Receiver<LineResult>,
-        source: LineSource,
+        source: ImportInputKind,
         position: impl Fn() -> Option<(u64, u64)> + Send + 'static,
     ) -> Result<(), Failure> {
         let client = self.client;
         let tally = &self.tally;
         let unit = self.progress_unit(source);
         // Remove any interrupted restore's checkpoint, because the bucket will now contain other data too.
-        Checkpoint::create_or_clear(client, &self.bucket, None).await;
+        UnfinishedRestoreMarker::create_or_clear(client, &self.bucket, None).await;
         let (counts, lines_read) = (tally.clone(), self.lines_read.clone());
-        let progress = ProgressTask::start(tally.clone(), unit, move || {
+        let progress = ProgressDisplayTask::start_display(tally.clone(), unit, move || {
             // The reader is thousands of lines ahead, so scale its position by the share of finished lines.
             let (bytes, size) = position()?;
             let ended = counts.done_count() + counts.failed_count();
@@ -425,10 +429,10 @@ impl ImportRun<'_> {
         let stuck = wait_for_full_disk_stall(client, tally, RESUME_ADVICE);
         let ended = tokio::select! {
             biased;
-            ended = dispatch::write_all(self, &worker, lines) => ended,
+            ended = dispatch::write_all_lines(self, &worker, lines) => ended,
             failure = stuck, if self.retry_for.is_none() => Err(failure),
         };
-        progress.end().await;
+        progress.stop_display().await;
         ended.map_err(|mut failure| {
             if let done @ 1.. = tally.done_count() {
                 failure.message =
@@ -458,7 +462,7 @@ impl ImportRun<'_> {
             "seconds": (seconds * 1e3).round() / 1e3, "errors": errors.collect::<Value>(),
             "left_out": skipped.to_json(&self.bucket),
         });
-        let unit = self.progress_unit(LineSource::Snapshot);
+        let unit = self.progress_unit(ImportInputKind::Snapshot);
         let mut text = vec![format!(
             "imported {imported} {unit} in {seconds:.1} s, {failed} failed"
         )];

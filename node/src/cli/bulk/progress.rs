@@ -14,7 +14,7 @@ use tokio::{
     time::{interval, sleep},
 };
 
-use super::progress_counters::BulkTally;
+use super::progress_counters::ProgressCounters;
 use crate::cli::{failure::Failure, terminal::output::print_note};
 
 const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
@@ -26,27 +26,31 @@ const FULL_DISK_TIMEOUT: Duration = Duration::from_mins(1);
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The task that shows the progress.
-pub(crate) struct ProgressTask(JoinHandle<()>);
+pub(crate) struct ProgressDisplayTask(JoinHandle<()>);
 
-impl ProgressTask {
+impl ProgressDisplayTask {
     /// Starts the task that shows the progress. `unit` names the counted items, such as keys. `completion`
     /// returns the finished and the total amount of work, if the total is known.
-    pub(crate) fn start(
-        tally: Arc<BulkTally>,
+    pub(crate) fn start_display(
+        tally: Arc<ProgressCounters>,
         unit: &'static str,
         completion: impl Fn() -> Option<(u64, u64)> + Send + 'static,
     ) -> Self {
-        Self(tokio::spawn(show(tally, unit, completion)))
+        Self(tokio::spawn(run_display_loop(tally, unit, completion)))
     }
 
     /// Stops the task. The bar erases itself when the task drops it.
-    pub(crate) async fn end(self) {
+    pub(crate) async fn stop_display(self) {
         self.0.abort();
         let _ = self.0.await;
     }
 }
 
-async fn show(tally: Arc<BulkTally>, unit: &str, completion: impl Fn() -> Option<(u64, u64)>) {
+async fn run_display_loop(
+    tally: Arc<ProgressCounters>,
+    unit: &str,
+    completion: impl Fn() -> Option<(u64, u64)>,
+) {
     let template = match completion() {
         Some(_) => "[{bar:30}] {percent:>3} %  {wide_msg}",
         None => "{wide_msg}",
@@ -98,7 +102,7 @@ fn progress_text(done: u64, unit: &str, took: Duration, last_error: Option<&str>
 /// because further retries are pointless. `resume` is the advice on how to finish the command later.
 pub(crate) async fn wait_for_full_disk_stall(
     client: &Client,
-    tally: &BulkTally,
+    tally: &ProgressCounters,
     resume: &str,
 ) -> Failure {
     let mut done = 0;

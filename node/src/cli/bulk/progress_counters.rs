@@ -12,7 +12,7 @@ const FAILURES_SHOWN: usize = 10;
 
 /// The counters that the tasks of one command share.
 #[derive(Debug, Default)]
-pub(crate) struct BulkTally {
+pub(crate) struct ProgressCounters {
     done: AtomicU64,
     /// The number of imported lines whose key also appeared in an earlier line.
     replaced: AtomicU64,
@@ -25,7 +25,7 @@ pub(crate) struct BulkTally {
     last_error: Mutex<Option<String>>,
 }
 
-impl BulkTally {
+impl ProgressCounters {
     pub(crate) fn done_count(&self) -> u64 {
         self.done.load(Ordering::Relaxed)
     }

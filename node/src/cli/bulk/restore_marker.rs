@@ -18,14 +18,14 @@ use crate::cli::{failure::Failure, files::state_dir};
 
 /// The marker file of an unfinished restore. It is best-effort: the restore also runs without it.
 #[derive(Debug, Default)]
-pub(super) struct Checkpoint {
+pub(super) struct UnfinishedRestoreMarker {
     /// The file is locked while its command runs.
     file: Option<(PathBuf, File)>,
     /// True if writing any key has failed with a transient error.
     had_transient_failure: AtomicBool,
 }
 
-impl Checkpoint {
+impl UnfinishedRestoreMarker {
     /// Marks the bucket as partly restored from `input`. `None` removes the marker file.
     pub(super) async fn create_or_clear(
         client: &Client,
@@ -39,7 +39,7 @@ impl Checkpoint {
             };
             let file = File::options().append(true).create(true).open(&path).ok()?;
             file.try_lock().ok()?;
-            fs::write(&path, hash(input)).ok()?;
+            fs::write(&path, hash_input_id(input)).ok()?;
             Some((path, file))
         });
         Self {
@@ -49,9 +49,13 @@ impl Checkpoint {
     }
 
     /// True if a restore of `input` into the bucket was started, did not finish, and is no longer running.
-    pub(super) async fn is_interrupted(client: &Client, bucket: &BucketInfo, input: &str) -> bool {
+    pub(super) async fn was_restore_interrupted(
+        client: &Client,
+        bucket: &BucketInfo,
+        input: &str,
+    ) -> bool {
         marker_path(client, bucket).await.is_some_and(|path| {
-            fs::read_to_string(&path).is_ok_and(|text| text.starts_with(&hash(input)))
+            fs::read_to_string(&path).is_ok_and(|text| text.starts_with(&hash_input_id(input)))
                 && File::open(path).is_ok_and(|file| file.try_lock().is_ok())
         })
     }
@@ -115,7 +119,7 @@ impl Drop for ImportLock {
     }
 }
 
-fn hash(input: &str) -> String {
+fn hash_input_id(input: &str) -> String {
     format!("{:032x}", xxh3_128(input.as_bytes()))
 }
 

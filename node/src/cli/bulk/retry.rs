@@ -5,7 +5,7 @@ use std::time::Duration;
 use quorate_wire::{Cause, ErrorCode};
 use tokio::time::{Instant, sleep};
 
-use super::progress_counters::BulkTally;
+use super::progress_counters::ProgressCounters;
 use crate::cli::failure::Failure;
 
 /// The shortest pause between attempts. The client library also retries within each attempt.
@@ -16,7 +16,7 @@ const INTERNAL_ERRORS_MAX: u32 = 8;
 
 /// The state of the retries of one request.
 pub(crate) struct Backoff<'a> {
-    tally: &'a BulkTally,
+    tally: &'a ProgressCounters,
     retry_for: Option<Duration>,
     began: Instant,
     pause: Duration,
@@ -26,7 +26,7 @@ pub(crate) struct Backoff<'a> {
 impl<'a> Backoff<'a> {
     /// Starts retries that end after `retry_for`. If it is `None`, only a permanent error ends
     /// them.
-    pub(crate) fn new(tally: &'a BulkTally, retry_for: Option<Duration>) -> Self {
+    pub(crate) fn new(tally: &'a ProgressCounters, retry_for: Option<Duration>) -> Self {
         Self {
             tally,
             retry_for,
@@ -46,7 +46,7 @@ impl<'a> Backoff<'a> {
         ) || (code == ErrorCode::Internal
             && self.internal_errors < INTERNAL_ERRORS_MAX);
         if is_retryable {
-            self.pause(failure).await
+            self.wait_before_retry(failure).await
         } else {
             Err(failure)
         }
@@ -54,7 +54,7 @@ impl<'a> Backoff<'a> {
 
     /// Waits before the next attempt, whatever the error code. Returns the failure if the time is
     /// up.
-    pub(crate) async fn pause(&mut self, mut failure: Failure) -> Result<(), Failure> {
+    pub(crate) async fn wait_before_retry(&mut self, mut failure: Failure) -> Result<(), Failure> {
         let spent = self.began.elapsed() + self.pause;
         if self.retry_for.is_some_and(|retry_for| spent > retry_for) {
             // Keep the advice to lower the read quorum, because some bulk commands have `--r`.

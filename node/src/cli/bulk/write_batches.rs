@@ -9,7 +9,7 @@ use quorate_client::{Client, OpId, Put, raw};
 use quorate_ring::{Partition, Ring, Token};
 use quorate_wire::{BATCH_WRITES_MAX, BatchWriteOutcome, BucketInfo, ErrorCode, Mode, Name};
 
-use super::progress_counters::BulkTally;
+use super::progress_counters::ProgressCounters;
 
 /// The memory size at which a chunk of input is complete. One chunk is written while the next is read.
 pub(super) const CHUNK_BYTES: usize = 16 << 20;
@@ -21,14 +21,14 @@ const NOOP_BATCHES_MAX: usize = 16;
 
 /// The outcome of the write batches for one item.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum BatchResult {
+pub(super) enum BatchedItemOutcome {
     Written,
     /// The caller must write the item. Holds the operation id to reuse if the batch's outcome is unknown.
     Pending(Option<OpId>),
 }
 
 /// An input item that can be part of a write batch, because its key may be new.
-pub(super) struct BatchCandidate<'a> {
+pub(super) struct BatchableItem<'a> {
     /// The position in the chunk.
     pub(super) position: usize,
     pub(super) key: &'a Name,
@@ -40,7 +40,7 @@ pub(super) struct BatchWriter<'a> {
     pub(super) client: &'a Client,
     pub(super) bucket: &'a BucketInfo,
     /// Counts the written items.
-    pub(super) tally: &'a BulkTally,
+    pub(super) tally: &'a ProgressCounters,
     /// The maximum number of keys in flight. Batching is disabled if this is less than a full batch.
     pub(super) keys_max: usize,
 }
@@ -51,10 +51,10 @@ impl BatchWriter<'_> {
     pub(super) async fn write(
         &self,
         count: usize,
-        mut candidates: Vec<BatchCandidate<'_>>,
+        mut candidates: Vec<BatchableItem<'_>>,
         put: impl Fn(usize) -> Option<(Put, OpId)>,
-    ) -> Vec<BatchResult> {
-        let mut results = vec![BatchResult::Pending(None); count];
+    ) -> Vec<BatchedItemOutcome> {
+        let mut results = vec![BatchedItemOutcome::Pending(None); count];
         candidates.retain(|candidate| candidate.bytes <= BATCH_BYTES);
         if candidates.len() < 2
             || self.keys_max < BATCH_WRITES_MAX
@@ -104,13 +104,13 @@ impl BatchWriter<'_> {
                     BatchWriteOutcome::Written(_) => {
                         noop_batches = 0;
                         self.tally.add_done(1);
-                        BatchResult::Written
+                        BatchedItemOutcome::Written
                     }
-                    BatchWriteOutcome::Skipped => BatchResult::Pending(None),
+                    BatchWriteOutcome::Skipped => BatchedItemOutcome::Pending(None),
                     BatchWriteOutcome::Unknown => {
                         // Stop batching so that the retry follows soon, before replicas forget its id.
                         batches = Vec::new().into_iter();
-                        BatchResult::Pending(Some(id))
+                        BatchedItemOutcome::Pending(Some(id))
                     }
                 };
             }
@@ -121,7 +121,7 @@ impl BatchWriter<'_> {
     fn group_by_replicas(
         &self,
         ring: &Ring,
-        candidates: Vec<BatchCandidate<'_>>,
+        candidates: Vec<BatchableItem<'_>>,
     ) -> Vec<Vec<usize>> {
         let replicas: Vec<_> = (0..ring.partitions().count())
             .map(|partition| {

@@ -15,7 +15,7 @@ use quorate_wire::{
 };
 use serde_json::json;
 
-use super::ring_change::staged_lines;
+use super::ring_change::staged_change_lines;
 use crate::cli::{
     failure::Failure,
     help_examples::examples,
@@ -39,7 +39,7 @@ pub(crate) enum BucketCommand {
         /// The bucket's name: 1 to 64 letters, digits, '.', '_' or '-'.
         name: String,
         #[command(flatten)]
-        settings: BucketArgs,
+        settings: BucketSettingsArgs,
     },
     /// Change the settings of a bucket. A change of --n or --placement is only staged; apply it
     /// with `ring plan` and `ring commit`.
@@ -48,7 +48,7 @@ pub(crate) enum BucketCommand {
         /// The bucket's name.
         name: String,
         #[command(flatten)]
-        settings: BucketArgs,
+        settings: BucketSettingsArgs,
     },
     /// Show one bucket.
     #[command(after_help = examples(&["bucket show carts"]))]
@@ -96,7 +96,7 @@ pub(crate) enum BucketCommand {
 
 /// A bucket's settings.
 #[derive(Debug, clap::Args)]
-pub(crate) struct BucketArgs {
+pub(crate) struct BucketSettingsArgs {
     /// Replication factor; defaults to 3. While the ring has fewer nodes than this, every node
     /// holds a replica, and quorums count only those replicas.
     #[arg(long)]
@@ -150,8 +150,8 @@ pub(crate) struct BucketArgs {
     siblings_max: Option<u32>,
 }
 
-impl From<&BucketArgs> for BucketOptions {
-    fn from(settings: &BucketArgs) -> Self {
+impl From<&BucketSettingsArgs> for BucketOptions {
+    fn from(settings: &BucketSettingsArgs) -> Self {
         let ttl = settings
             .ttl
             .map(|ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
@@ -177,7 +177,7 @@ impl From<&BucketArgs> for BucketOptions {
     }
 }
 
-fn bucket_line(bucket: &BucketInfo) -> String {
+fn bucket_summary_line(bucket: &BucketInfo) -> String {
     let names: Vec<&str> = bucket
         .indexes
         .iter()
@@ -191,8 +191,8 @@ fn bucket_line(bucket: &BucketInfo) -> String {
 }
 
 /// Formats a bucket, with an extra line for each generation that is being bulk loaded or retained.
-fn bucket_lines(bucket: &BucketInfo) -> Vec<String> {
-    let mut lines = vec![bucket_line(bucket)];
+fn bucket_and_generation_lines(bucket: &BucketInfo) -> Vec<String> {
+    let mut lines = vec![bucket_summary_line(bucket)];
     if let Some(bulk_load) = bucket.open_load() {
         lines.push(format!(
             "  {}: bulk load in progress; the bucket rejects writes",
@@ -294,7 +294,7 @@ async fn update_settings(
             Target::Placement(rule.name.clone())
         });
     let Some(target) = target.filter(|target| *target != present) else {
-        return out.print(BucketView::new(&info), || vec![bucket_line(&info)]);
+        return out.print(BucketView::new(&info), || vec![bucket_summary_line(&info)]);
     };
     let name = name.to_owned();
     let staged = client
@@ -315,7 +315,11 @@ async fn update_settings(
     let mut json = view::json(BucketView::new(&info));
     json["staged"] = json!(response.staged);
     out.print(json, || {
-        [vec![bucket_line(&info)], staged_lines(&response)].concat()
+        [
+            vec![bucket_summary_line(&info)],
+            staged_change_lines(&response),
+        ]
+        .concat()
     })
 }
 
@@ -350,7 +354,10 @@ impl BucketCommand {
             Self::List => {
                 let buckets = &client.admin().buckets().await?;
                 return out.print(BucketsView { buckets }, || {
-                    buckets.iter().flat_map(bucket_lines).collect()
+                    buckets
+                        .iter()
+                        .flat_map(bucket_and_generation_lines)
+                        .collect()
                 });
             }
             Self::Rollback { name } => {
@@ -402,6 +409,8 @@ impl BucketCommand {
                 });
             }
         };
-        out.print(BucketView::new(&info), || bucket_lines(&info))
+        out.print(BucketView::new(&info), || {
+            bucket_and_generation_lines(&info)
+        })
     }
 }

@@ -25,7 +25,7 @@ pub(super) fn mixed_ca_warning(nodes: &[NodeStatus]) -> Option<String> {
 }
 
 /// Returns a warning if `node` could not connect to all others after a restart.
-pub(super) fn lockout_warning(node: &NodeStatus, nodes: &[NodeStatus]) -> Option<String> {
+pub(super) fn restart_lockout_warning(node: &NodeStatus, nodes: &[NodeStatus]) -> Option<String> {
     let rejects =
         |one: &NodeStatus, other: &NodeStatus| !one.trusted_issuers.contains(&other.issuer);
     let peers: Vec<&str> = nodes

@@ -3,7 +3,7 @@
 use quorate_client::Client;
 use quorate_wire::{
     ClusterStatus, ErrorCode,
-    upgrade::{UpgradeState, check_releases},
+    upgrade::{UpgradeState, check_no_older_release},
 };
 use serde_json::json;
 
@@ -13,7 +13,7 @@ use crate::cli::{failure::Failure, terminal::output::Out};
 pub(super) async fn run(client: &Client, is_confirmed: bool, out: &mut Out) -> Result<(), Failure> {
     let status = client.admin().status().await?;
     // The cluster checks this too, but a node of the older release would not understand the request.
-    check_releases(status.upgrade_blockers()).map_err(quorate_client::Error::from)?;
+    check_no_older_release(status.upgrade_blockers()).map_err(quorate_client::Error::from)?;
     if !is_confirmed
         && matches!(
             status.upgrade(),
@@ -34,7 +34,7 @@ pub(super) async fn run(client: &Client, is_confirmed: bool, out: &mut Out) -> R
 }
 
 /// Returns the warning that `cluster status` shows for an unfinished upgrade.
-pub(super) fn upgrade_warning(status: &ClusterStatus) -> Option<String> {
+pub(super) fn unfinished_upgrade_warning(status: &ClusterStatus) -> Option<String> {
     let blockers: Vec<&str> = status.upgrade_blockers().map(|node| &*node.name).collect();
     let next = match status.upgrade() {
         UpgradeState::Finalized | UpgradeState::Unknown => return None,

@@ -139,27 +139,27 @@ impl StageCommand {
             && status.forgotten
         {
             // The node never entered the ring, so it was removed immediately and nothing is staged.
-            let mut json = state_json(&status);
+            let mut json = ring_state_json(&status);
             json["forgotten"] = json!(node);
             return out.print(json, || vec![status.note.clone()]);
         }
-        out.print(state_json(&status), || staged_lines(&status))
+        out.print(ring_state_json(&status), || staged_change_lines(&status))
     }
 }
 
 /// Lists the staged changes, and the commands that come next.
-pub(super) fn staged_lines(status: &RingStatus) -> Vec<String> {
+pub(super) fn staged_change_lines(status: &RingStatus) -> Vec<String> {
     let mut lines = vec!["staged".to_owned()];
     lines.extend(status.staged.iter().map(|change| format!("  {change}")));
     lines.push("next   quorate ring plan        discard   quorate ring unstage".to_owned());
     lines
 }
 
-fn state_json(status: &RingStatus) -> Value {
+fn ring_state_json(status: &RingStatus) -> Value {
     json!({ "epoch": status.epoch, "state": status.state, "staged": status.staged })
 }
 
-fn state_line(status: &RingStatus) -> String {
+fn ring_state_line(status: &RingStatus) -> String {
     format!("ring {} {}   {}", status.epoch, status.state, status.note)
 }
 
@@ -260,10 +260,10 @@ impl CommitArgs {
                 status => break status?,
             }
         };
-        out.print(state_json(&status), || {
+        out.print(ring_state_json(&status), || {
             let next = "watch    quorate ring transfers --watch      stop      quorate ring abort";
             [
-                vec![state_line(&status)],
+                vec![ring_state_line(&status)],
                 ring_change_stall_reasons(&status),
                 vec![next.to_owned()],
             ]
@@ -279,10 +279,10 @@ pub(crate) async fn unstage_or_abort(
     out: &mut Out,
 ) -> Result<(), Failure> {
     let status = raw::change_ring(client, request).await?;
-    out.print(state_json(&status), || vec![state_line(&status)])
+    out.print(ring_state_json(&status), || vec![ring_state_line(&status)])
 }
 
-fn transfers_lines(status: &RingStatus) -> Vec<String> {
+fn transfer_progress_lines(status: &RingStatus) -> Vec<String> {
     let columns = [
         Left("NODE"),
         Left("STATE"),
@@ -308,7 +308,7 @@ fn transfers_lines(status: &RingStatus) -> Vec<String> {
             row.progress.map(format_progress).unwrap_or_default(),
         ]
     });
-    let mut lines = vec![state_line(status)];
+    let mut lines = vec![ring_state_line(status)];
     lines.extend(table(columns, rows));
     lines.extend(
         ring_change_stall_reasons(status)
@@ -333,7 +333,7 @@ impl TransfersArgs {
         let mut printed = Vec::new();
         loop {
             let status = client.admin().transfers().await?;
-            let lines = transfers_lines(&status);
+            let lines = transfer_progress_lines(&status);
             let view = TransfersView::new(&status);
             let is_done = !self.watch || is_ring_change_complete(&status);
             if !is_done
@@ -370,7 +370,9 @@ pub(crate) async fn wait_until_stable(
     loop {
         let status = client.admin().transfers().await?;
         if is_ring_change_complete(&status) {
-            return out.print(TransfersView::new(&status), || vec![state_line(&status)]);
+            return out.print(TransfersView::new(&status), || {
+                vec![ring_state_line(&status)]
+            });
         }
         let delay = ring_change_delay_reason(&status);
         if tokio::time::Instant::now() >= until {

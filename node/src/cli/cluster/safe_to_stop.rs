@@ -18,12 +18,12 @@ use quorate_wire::{
 };
 use serde_json::{Value, json};
 
-use super::ca_rotation::lockout_warning;
+use super::ca_rotation::restart_lockout_warning;
 use crate::cli::{failure::Failure, terminal::output::Out};
 
 /// Ask whether nodes may stop now; exit code 6 if not.
 #[derive(Debug, clap::Args)]
-pub(crate) struct CheckArgs {
+pub(crate) struct SafeToStopArgs {
     /// The nodes that you want to stop, for example n2 or n2,n3.
     #[arg(
         long,
@@ -79,11 +79,11 @@ impl<'a> StateAfterStop<'a> {
         !self.unavailable.contains(self.node_name(id))
     }
 
-    fn can_read(&self, id: NodeId) -> bool {
+    fn node_can_serve_reads(&self, id: NodeId) -> bool {
         self.stays_up(id) && !self.rebuilding.contains(self.node_name(id))
     }
 
-    fn can_write(&self, id: NodeId) -> bool {
+    fn node_can_accept_writes(&self, id: NodeId) -> bool {
         self.stays_up(id) && !self.disk_full.contains(self.node_name(id))
     }
 
@@ -103,7 +103,7 @@ impl<'a> StateAfterStop<'a> {
         };
         let left: Vec<&str> = self.ring.sites().filter(is_left).collect();
         if left.is_empty() {
-            vec![self.ring.home_site()]
+            vec![self.ring.default_bucket_site()]
         } else {
             left
         }
@@ -173,7 +173,7 @@ impl BucketAvailability {
             .flat_map(|owners| after.ring.members_in_site(owners.site));
         let staying: Vec<NodeId> = near
             .map(|member| member.id)
-            .filter(|id| after.can_write(*id))
+            .filter(|id| after.node_can_accept_writes(*id))
             .collect();
         let mut min_replicas = usize::MAX;
         let mut unreadable = 0;
@@ -181,17 +181,17 @@ impl BucketAvailability {
         let mut unwritable_sloppy = 0;
         for partition in (0..after.ring.partitions().count()).map(Partition) {
             let threshold = Threshold::default_for_writes(&bucket);
-            let writes = Quorum::for_site(threshold, after.ring, partition, &bucket, site);
+            let writes = Quorum::for_local_site(threshold, after.ring, partition, &bucket, site);
             let reads = writes.with_threshold(Threshold::default_for_reads(&bucket));
-            let left = writes.primary_votes(|id| after.stays_up(id));
+            let left = writes.count_primary_votes(|id| after.stays_up(id));
             min_replicas = min_replicas.min(left);
-            unreadable += u32::from(!reads.is_met(|id| after.can_read(id)));
-            unwritable += u32::from(!writes.is_met(|id| after.can_write(id)));
+            unreadable += u32::from(!reads.is_met(|id| after.node_can_serve_reads(id)));
+            unwritable += u32::from(!writes.is_met(|id| after.node_can_accept_writes(id)));
             // Any other member of the site can serve as a fallback, but does not count towards `pw`.
             let mut fallbacks = staying.clone();
             fallbacks.retain(|id| !writes.has_voter(*id));
             let is_met = writes.is_met_with_fallbacks(
-                |id| after.can_write(id),
+                |id| after.node_can_accept_writes(id),
                 SloppyFallbacks::Spare(&fallbacks),
             );
             unwritable_sloppy += u32::from(left == 0 || !is_met);
@@ -289,7 +289,7 @@ fn stop_blockers(
         let name = &node.name;
         let stops = down.contains(&node.name);
         if stops {
-            reasons.extend(lockout_warning(node, &status.nodes));
+            reasons.extend(restart_lockout_warning(node, &status.nodes));
         }
         if stops && node.hints_held > 0 {
             let hints = node.hints_held;
@@ -308,7 +308,7 @@ fn stop_blockers(
 }
 
 /// Returns warnings that do not forbid the stop.
-fn warnings(
+fn non_blocking_warnings(
     status: &ClusterStatus,
     after: &StateAfterStop<'_>,
     buckets: &[BucketInfo],
@@ -392,7 +392,7 @@ fn site_loss_warnings(
     losses
 }
 
-impl CheckArgs {
+impl SafeToStopArgs {
     /// Returns the names of all nodes that are to stop.
     fn nodes_to_stop(&self, status: &ClusterStatus, ring: &Ring) -> Result<Vec<String>, Failure> {
         for name in &self.down {
@@ -441,7 +441,11 @@ impl CheckArgs {
         }
         let reasons = stop_blockers(&status, &left, &after, &down);
         let losses = site_loss_warnings(&status, &ring, &buckets, &self.down_site);
-        let warnings = [warnings(&status, &after, &buckets, &down), losses.clone()].concat();
+        let warnings = [
+            non_blocking_warnings(&status, &after, &buckets, &down),
+            losses.clone(),
+        ]
+        .concat();
         let json = json!({
             "down": down, "gone": after.unavailable, "ok": reasons.is_empty(), "reasons": reasons,
             "remarks": warnings, "ring_changes": after.has_majority(),

@@ -76,7 +76,7 @@ struct NodeBuildProgress<'a> {
     progress: JobProgress,
 }
 
-fn running_builds<'a>(
+fn running_index_builds<'a>(
     status: &'a ClusterStatus,
     bucket: &str,
     index: &str,
@@ -212,7 +212,7 @@ async fn list(client: &Client, bucket: &str, out: &mut Out) -> Result<(), Failur
         .map(|index| SkippedKeys::count_skipped_keys(client, bucket, &index.name));
     let counted: Vec<_> = indexes.iter().zip(join_all(counts).await).collect();
     let shown = counted.iter().map(|(index, skipped)| {
-        let building = running_builds(&status, bucket, &index.name);
+        let building = running_index_builds(&status, bucket, &index.name);
         json!({
             "name": index.name, "pointer": index.pointer, "kind": index.kind,
             "built": building.is_empty(), "building": building, "skipped": skipped,
@@ -226,7 +226,7 @@ async fn list(client: &Client, bucket: &str, out: &mut Out) -> Result<(), Failur
                 index.pointer.clone(),
                 index.kind.to_string(),
                 skipped.to_string(),
-                format_build_progress(&running_builds(&status, bucket, &index.name)),
+                format_build_progress(&running_index_builds(&status, bucket, &index.name)),
             ]
         });
         let mut lines = table(
@@ -252,7 +252,7 @@ async fn wait_for_build(
     let mut notes = WaitReasonPrinter::default();
     loop {
         let status = client.admin().status().await?;
-        let builds = running_builds(&status, bucket, name);
+        let builds = running_index_builds(&status, bucket, name);
         // A trial query also verifies that the index exists, and that enough replicas are up.
         let reason = match client.find(bucket, name).limit(1).page().await {
             Err(error) if error.code().exit_code() != ErrorCode::Unavailable.exit_code() => {

@@ -66,7 +66,7 @@ impl StatusArgs {
             })
         };
         if self.watch {
-            return watch::watch(out, fetch).await;
+            return watch::poll_and_redraw(out, fetch).await;
         }
         let RenderedOutput { json, lines } = fetch().await?;
         out.print(json, || lines)
@@ -120,7 +120,7 @@ fn node_table(nodes: &[NodeStatus]) -> Vec<String> {
 }
 
 /// Returns a table of the replication lag between sites. Empty for a single-site cluster.
-fn site_table(sites: &[SiteView<'_>]) -> Vec<String> {
+fn site_lag_table(sites: &[SiteView<'_>]) -> Vec<String> {
     if sites.is_empty() {
         return Vec::new();
     }
@@ -189,7 +189,7 @@ fn status_lines(status: &ClusterStatus, lists_all: bool) -> Vec<String> {
         node_table(nodes)
     });
     let sites = SiteView::from_nodes(nodes);
-    lines.extend(site_table(&sites));
+    lines.extend(site_lag_table(&sites));
     lines.extend(about_each(&|node| background_job_lines(node).collect()));
     let lost: Vec<&str> = sites
         .iter()
@@ -221,7 +221,7 @@ fn status_lines(status: &ClusterStatus, lists_all: bool) -> Vec<String> {
     }
     let warnings = warnings.chain(failures).chain(majority_lost_warning(nodes));
     let warnings = warnings.chain(mixed_ca_warning(nodes));
-    let warnings = warnings.chain(finalize_upgrade::upgrade_warning(status));
+    let warnings = warnings.chain(finalize_upgrade::unfinished_upgrade_warning(status));
     let warnings = warnings.chain(gc_blockers(nodes).into_iter().map(|blocker| {
         let GcBlocker { node, reason, .. } = blocker;
         let time = format_duration(blocker.seconds);

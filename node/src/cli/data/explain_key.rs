@@ -8,9 +8,9 @@ use super::key_args::KeyArgs;
 use crate::cli::{
     failure::Failure,
     terminal::{
-        input::Encoding,
+        input::ArgumentEncoding,
         output::Out,
-        quoting::{show_conflicts, show_key_and_sort},
+        quoting::{format_field_conflicts, show_key_and_sort},
     },
 };
 
@@ -20,7 +20,7 @@ pub(crate) struct ExplainArgs {
     #[command(flatten)]
     target: KeyArgs,
     #[command(flatten)]
-    encoding: Encoding,
+    encoding: ArgumentEncoding,
 }
 
 impl ExplainArgs {
@@ -64,7 +64,7 @@ fn format_explanation(key: &Name, reply: &Explanation) -> Vec<String> {
             .versions
             .iter()
             .filter_map(|version| version.value.as_deref());
-        let conflicts = replica.versions.iter().flat_map(show_conflicts);
+        let conflicts = replica.versions.iter().flat_map(format_field_conflicts);
         lines.extend(
             values
                 .map(format_value)

@@ -6,7 +6,7 @@ use quorate_wire::Name;
 
 use crate::cli::{
     failure::Failure,
-    terminal::input::{Encoding, non_option_value_parser},
+    terminal::input::{ArgumentEncoding, non_option_value_parser},
 };
 
 /// Names a key, or one of its items.
@@ -29,7 +29,7 @@ pub(crate) struct KeyArgs {
 }
 
 impl KeyArgs {
-    pub(super) fn decode_key_and_sort(&self, encoding: &Encoding) -> Result<Name, Failure> {
+    pub(super) fn decode_key_and_sort(&self, encoding: &ArgumentEncoding) -> Result<Name, Failure> {
         Ok(Name::new(
             encoding.decode_argument(&self.key)?,
             encoding.decode_argument(&self.sort)?,

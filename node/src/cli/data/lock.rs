@@ -13,7 +13,7 @@ use tokio::{
     time::sleep,
 };
 
-use self::watchdog::{ExitReport, LockedCommand, Watchdog};
+use self::watchdog::{CommandUnderLock, ExitReport, Watchdog};
 use crate::cli::{
     failure::Failure,
     terminal::{
@@ -52,7 +52,7 @@ impl LockArgs {
         let mut signals = Signals::install_handlers()?;
         let lock = tokio::select! {
             lock = self.acquire(client) => lock?,
-            signal = signals.next() => return Ok(signals::exit_code(signal)),
+            signal = signals.wait_for_signal() => return Ok(signals::exit_code_for_signal(signal)),
         };
         let ended = self.supervise_command(&lock, &mut signals).await;
         let released = lock.release().await;
@@ -102,18 +102,18 @@ impl LockArgs {
     ) -> Result<u8, Failure> {
         let mut child_ended = signal(SignalKind::child())?;
         let mut held_until = raw::lock_deadline(lock);
-        let job = LockedCommand {
+        let job = CommandUnderLock {
             command: &self.command,
             token: lock.token(),
             held_until: held_until.borrow_and_update().into_std(),
             // A tenth of the lease remains after `held_until`. The command gets half of that to exit.
             grace: (self.lease / 20).min(KILL_GRACE_MAX),
         };
-        let mut watchdog = Watchdog::start(&job)?;
+        let mut watchdog = Watchdog::spawn_process(&job)?;
         while !watchdog.has_ended()? {
             tokio::select! {
                 _ = child_ended.recv() => {}
-                signal = signals.next() => watchdog.forward_signal(signal)?,
+                signal = signals.wait_for_signal() => watchdog.forward_signal(signal)?,
                 renewed = held_until.changed() => match renewed {
                     Ok(()) => watchdog.extend_deadline(held_until.borrow().into_std())?,
                     Err(_) => break,

@@ -14,9 +14,9 @@ use serde_json::json;
 use crate::cli::{
     failure::Failure,
     terminal::{
-        input::{Encoding, non_option_value_parser},
+        input::{ArgumentEncoding, non_option_value_parser},
         output::{Out, OutputFormat, print_note},
-        quoting::{show_conflicts, show_key, show_key_and_sort},
+        quoting::{format_field_conflicts, show_key, show_key_and_sort},
     },
 };
 
@@ -52,12 +52,12 @@ struct QueryArgs {
     #[arg(long)]
     count: bool,
     #[command(flatten)]
-    encoding: Encoding,
+    encoding: ArgumentEncoding,
 }
 
 /// List, count or delete the items of a key, in the bytewise order of their sort keys.
 #[derive(Debug, clap::Args)]
-pub(crate) struct ItemsArgs {
+pub(crate) struct CollectionItemsArgs {
     /// A sorted bucket.
     bucket: String,
     /// The key.
@@ -73,7 +73,7 @@ pub(crate) struct ItemsArgs {
 
 /// Find keys by a field of their JSON values, in the order of that field.
 #[derive(Debug, clap::Args)]
-pub(crate) struct FindArgs {
+pub(crate) struct FindByIndexArgs {
     /// The bucket.
     bucket: String,
     /// The name of the index; `index list` shows them.
@@ -90,14 +90,14 @@ pub(crate) struct FindArgs {
     query: QueryArgs,
 }
 
-impl ItemsArgs {
+impl CollectionItemsArgs {
     pub(super) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
         let key = self.query.encoding.decode_argument(&self.key)?;
         let query = self.query.apply_options(client.items(&self.bucket, &key))?;
         if !self.delete {
             return self
                 .query
-                .print(query, &QuerySource::Items(key.into()), out)
+                .print_items_or_count(query, &QuerySource::Items(key.into()), out)
                 .await;
         }
         self.query.reject_empty_bounds()?;
@@ -109,7 +109,7 @@ impl ItemsArgs {
         {
             return Err(empty_option_error("cursor"));
         }
-        let mut progress = Progress::new("deleted");
+        let mut progress = QueryProgressPrinter::new("deleted");
         let deleted = query
             .delete_with(|count| progress.update_progress(count))
             .await
@@ -129,7 +129,7 @@ impl ItemsArgs {
     }
 }
 
-impl FindArgs {
+impl FindByIndexArgs {
     pub(super) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
         self.query.reject_empty_bounds()?;
         let mut query = self
@@ -142,7 +142,7 @@ impl FindArgs {
             query = query.skipped();
         }
         self.query
-            .print(query, &QuerySource::Index(self.index.clone()), out)
+            .print_items_or_count(query, &QuerySource::Index(self.index.clone()), out)
             .await?;
         if !self.skipped
             && out.format() == OutputFormat::Table
@@ -209,14 +209,14 @@ impl QueryArgs {
     }
 
     /// Prints the items page by page, or their number.
-    async fn print(
+    async fn print_items_or_count(
         &self,
         mut query: Query,
         source: &QuerySource,
         out: &mut Out,
     ) -> Result<(), Failure> {
         let limit = self.limit.unwrap_or(u64::MAX);
-        let mut progress = Progress::new("counted");
+        let mut progress = QueryProgressPrinter::new("counted");
         let mut count = 0;
         out.begin_item_stream();
         let resume = loop {
@@ -288,19 +288,19 @@ fn format_item(source: &QuerySource, item: &QueryItem) -> String {
     [name]
         .into_iter()
         .chain(values)
-        .chain(item.siblings.iter().flat_map(show_conflicts))
+        .chain(item.siblings.iter().flat_map(format_field_conflicts))
         .collect::<Vec<_>>()
         .join("\t")
 }
 
 /// Periodically prints the progress of a long count or delete.
-struct Progress {
+struct QueryProgressPrinter {
     verb: &'static str,
     count: u64,
     printed_at: Instant,
 }
 
-impl Progress {
+impl QueryProgressPrinter {
     fn new(verb: &'static str) -> Self {
         Self {
             verb,

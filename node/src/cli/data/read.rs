@@ -12,13 +12,13 @@ use quorate_wire::{ErrorCode, GetReply, Name};
 use super::{
     key_args::KeyArgs,
     saved_contexts::{self, SavedContext, parse_context},
-    text_output::{context_line, get_reply_lines},
+    text_output::{context_line, format_get_reply},
 };
 use crate::cli::{
     bulk::record::check_bucket_not_dropped,
     failure::Failure,
     terminal::{
-        input::Encoding,
+        input::ArgumentEncoding,
         output::{Out, OutputFormat, print_note},
         quoting::show_key_and_sort,
     },
@@ -30,7 +30,7 @@ pub(crate) struct GetArgs {
     #[command(flatten)]
     target: KeyArgs,
     #[command(flatten)]
-    encoding: Encoding,
+    encoding: ArgumentEncoding,
     /// Read quorum: the number of replicas that must respond. Defaults to the bucket's r.
     #[arg(long)]
     r: Option<u8>,
@@ -134,7 +134,7 @@ impl GetArgs {
             };
         }
         out.print(ReadView::new(bucket, &key, &got), || {
-            let mut lines = get_reply_lines(bucket, &key, &got);
+            let mut lines = format_get_reply(bucket, &key, &got);
             lines.extend(
                 got.context
                     .iter()

@@ -48,7 +48,7 @@ pub(crate) fn save_context(client: &Client, bucket: &str, key: &Name, seen: &Sav
 }
 
 /// Returns a key's saved context, or `None` if the key did not exist. Fails if no usable context is saved.
-pub(crate) fn read_saved(
+pub(crate) fn read_saved_context(
     client: &Client,
     bucket: &str,
     key: &Name,
@@ -100,7 +100,9 @@ fn key_hash(bucket: &str, key: &Name) -> String {
     let mut hasher = blake3::Hasher::new_derive_key("quorate 2026 last context");
     hasher.update(&(bucket.len() as u64).to_le_bytes());
     hasher.update(bucket.as_bytes());
-    hasher.update(&quorate_wire::record_name::encode_item(&key.key, &key.sort));
+    hasher.update(&quorate_wire::record_name::encode_key_and_sort(
+        &key.key, &key.sort,
+    ));
     hex(&hasher.finalize().as_bytes()[..16])
 }
 
@@ -157,13 +159,13 @@ fn append_context_line(
     if file.metadata()?.len() <= CONTEXTS_BYTES_MAX as u64 {
         return Ok(());
     }
-    let kept = compact_lines(&fs::read_to_string(path)?, CONTEXTS_BYTES_MAX / 2);
+    let kept = keep_newest_line_per_key(&fs::read_to_string(path)?, CONTEXTS_BYTES_MAX / 2);
     replace_file(path, kept.as_bytes(), 0o600)
 }
 
 /// Compacts the file's text: keeps only the newest line for each key, and drops the oldest of these
 /// until the rest fits into `bytes_max`.
-fn compact_lines(text: &str, bytes_max: usize) -> String {
+fn keep_newest_line_per_key(text: &str, bytes_max: usize) -> String {
     let mut known = BTreeSet::new();
     let mut bytes = 0;
     let lines = text.lines().rev();
@@ -187,7 +189,7 @@ pub(super) fn parse_context(
     key: &Name,
 ) -> Result<Option<Context>, Failure> {
     if text == "last" {
-        return read_saved(client, bucket, key);
+        return read_saved_context(client, bucket, key);
     }
     let context = Context::from_text(text);
     context

@@ -5,7 +5,7 @@ use quorate_client::Context;
 use quorate_server::view::text_formats::{format_value, hex, rfc3339};
 use quorate_wire::{GetReply, Name, Version, WriteReply};
 
-use crate::cli::terminal::quoting::{program_path, quote, show_conflicts};
+use crate::cli::terminal::quoting::{format_field_conflicts, program_path, quote};
 
 /// Returns the two commands that read the siblings of a key and replace them with one value.
 fn sibling_resolution_commands(bucket: &str, name: &Name) -> [String; 2] {
@@ -37,12 +37,12 @@ pub(super) fn context_line(context: &Bytes) -> String {
 }
 
 /// Returns the merged document in a write response, if any. Having no single writer, its operation id is 0.
-pub(super) fn merged_document(written: &WriteReply) -> Option<&Version> {
+pub(super) fn merged_document_of_reply(written: &WriteReply) -> Option<&Version> {
     let first = written.siblings.first();
     first.filter(|version| version.value.is_some() && version.op_id.iter().all(|byte| *byte == 0))
 }
 
-pub(super) fn write_reply_lines(bucket: &str, key: &Name, written: &WriteReply) -> Vec<String> {
+pub(super) fn format_write_reply(bucket: &str, key: &Name, written: &WriteReply) -> Vec<String> {
     let durable = match &written.durable_on[..] {
         [] => format!("in the memory of {}", written.stored_on.join(", ")),
         nodes => format!("durable on {}", nodes.join(", ")),
@@ -87,7 +87,7 @@ pub(super) fn write_reply_lines(bucket: &str, key: &Name, written: &WriteReply) 
     lines
 }
 
-pub(super) fn get_reply_lines(bucket: &str, key: &Name, got: &GetReply) -> Vec<String> {
+pub(super) fn format_get_reply(bucket: &str, key: &Name, got: &GetReply) -> Vec<String> {
     let responded = match got.fallbacks {
         0 => format!("{} of {} replicas responded", got.responded, got.contacted),
         some => format!(
@@ -100,7 +100,7 @@ pub(super) fn get_reply_lines(bucket: &str, key: &Name, got: &GetReply) -> Vec<S
         1 => format!("1 value    {responded}"),
         many => format!("{many} siblings, written concurrently    {responded}"),
     }];
-    lines.extend(value_lines(got.siblings.iter()));
+    lines.extend(format_sibling_values(got.siblings.iter()));
     if let Some(version) = got.version {
         lines.push(format!("version {version}"));
         return lines;
@@ -123,7 +123,9 @@ pub(super) fn get_reply_lines(bucket: &str, key: &Name, got: &GetReply) -> Vec<S
     lines
 }
 
-pub(super) fn value_lines<'a>(siblings: impl Iterator<Item = &'a Version>) -> Vec<String> {
+pub(super) fn format_sibling_values<'a>(
+    siblings: impl Iterator<Item = &'a Version>,
+) -> Vec<String> {
     let mut lines = Vec::new();
     // Show the siblings in the order of their write times; the order of their version ids means
     // nothing to people.
@@ -135,7 +137,7 @@ pub(super) fn value_lines<'a>(siblings: impl Iterator<Item = &'a Version>) -> Ve
         let end = sibling.expires_at_ms.map(rfc3339);
         let end = end.map_or_else(String::new, |end| format!("    expires {end}"));
         lines.push(format!("  {number}  {value}    {when}{end}"));
-        lines.extend(show_conflicts(sibling).map(|text| format!("     {text}")));
+        lines.extend(format_field_conflicts(sibling).map(|text| format!("     {text}")));
     }
     lines
 }

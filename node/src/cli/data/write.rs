@@ -9,26 +9,26 @@ use quorate_wire::{ContentType, Name};
 use super::{
     key_args::KeyArgs,
     saved_contexts::{self, SavedContext, parse_context},
-    text_output::{context_line, value_lines, write_reply_lines},
+    text_output::{context_line, format_sibling_values, format_write_reply},
     write_options::{WriteOptions, send},
 };
 use crate::cli::{
     failure::Failure,
     terminal::{
-        input::{Encoding, ValueInput},
+        input::{ArgumentEncoding, ValueSourceArgs},
         output::{Out, OutputFormat, print_note},
     },
 };
 
 /// When a value expires.
 #[derive(Debug, clap::Args)]
-struct Expiry {
+struct TtlArgs {
     /// Time to live, for example 1h; 0s means no expiry. Defaults to the bucket's ttl.
     #[arg(long, value_parser = parse_duration, allow_negative_numbers = true)]
     ttl: Option<Duration>,
 }
 
-impl Expiry {
+impl TtlArgs {
     fn apply_ttl(&self, put: Put) -> Put {
         match self.ttl {
             None => put,
@@ -46,11 +46,11 @@ pub(crate) struct PutArgs {
     #[arg(allow_negative_numbers = true)]
     value: Option<OsString>,
     #[command(flatten)]
-    source: ValueInput,
+    source: ValueSourceArgs,
     #[command(flatten)]
     options: WriteOptions,
     #[command(flatten)]
-    expiry: Expiry,
+    expiry: TtlArgs,
     /// The media type of the value, for example image/jpeg. HTTP reads return it as Content-Type.
     #[arg(long, value_name = "TYPE")]
     content_type: Option<ContentType>,
@@ -89,11 +89,11 @@ pub(crate) struct PatchArgs {
     /// `-` reads it from stdin.
     value: Option<OsString>,
     #[command(flatten)]
-    source: ValueInput,
+    source: ValueSourceArgs,
     #[command(flatten)]
     options: WriteOptions,
     #[command(flatten)]
-    expiry: Expiry,
+    expiry: TtlArgs,
 }
 
 impl PatchArgs {
@@ -126,11 +126,11 @@ pub(crate) struct RenewTtlArgs {
     #[command(flatten)]
     target: KeyArgs,
     #[command(flatten)]
-    encoding: Encoding,
+    encoding: ArgumentEncoding,
     #[command(flatten)]
     options: WriteOptions,
     #[command(flatten)]
-    expiry: Expiry,
+    expiry: TtlArgs,
 }
 
 impl RenewTtlArgs {
@@ -149,12 +149,12 @@ impl RenewTtlArgs {
         };
         saved_contexts::save_context(client, bucket, key, &seen);
         out.print(WriteView::new(bucket, key, &written), || {
-            let mut lines = write_reply_lines(bucket, key, &written);
+            let mut lines = format_write_reply(bucket, key, &written);
             let values = written
                 .siblings
                 .iter()
                 .filter(|version| version.value.is_some());
-            lines.splice(1..1, value_lines(values));
+            lines.splice(1..1, format_sibling_values(values));
             lines.extend(
                 self.options
                     .show_context
@@ -172,7 +172,7 @@ pub(crate) struct DeleteArgs {
     #[command(flatten)]
     target: KeyArgs,
     #[command(flatten)]
-    encoding: Encoding,
+    encoding: ArgumentEncoding,
     #[command(flatten)]
     options: WriteOptions,
     /// Write a tombstone without reading the key first. In siblings and counter buckets, this does
@@ -210,7 +210,7 @@ pub(crate) struct IncrementArgs {
     #[arg(allow_negative_numbers = true, default_value_t = 1)]
     by: i64,
     #[command(flatten)]
-    encoding: Encoding,
+    encoding: ArgumentEncoding,
     /// Write quorum for a counter: the number of distinct nodes that must have the increment on
     /// disk. Defaults to the bucket's w.
     #[arg(long)]
@@ -248,7 +248,7 @@ impl IncrementArgs {
         let written = send(write, self.op_id, " --retry").await?;
         out.print(WriteView::new(bucket, key, &written), || {
             let sum = written.number.iter().map(i64::to_string);
-            sum.chain(write_reply_lines(bucket, key, &written))
+            sum.chain(format_write_reply(bucket, key, &written))
                 .collect()
         })
     }
@@ -263,7 +263,7 @@ pub(crate) struct AppendArgs {
     #[arg(allow_negative_numbers = true)]
     value: Option<OsString>,
     #[command(flatten)]
-    source: ValueInput,
+    source: ValueSourceArgs,
     /// Operation id (idempotency key), 32 hex digits. A write that is retried with the same id is
     /// applied only once.
     #[arg(long)]
@@ -286,7 +286,7 @@ impl AppendArgs {
             .sort(&key.sort);
         let written = send(write, self.op_id, "").await?;
         out.print(WriteView::new(bucket, key, &written), || {
-            write_reply_lines(bucket, key, &written)
+            format_write_reply(bucket, key, &written)
         })
     }
 }
@@ -303,7 +303,7 @@ pub(crate) struct SetMemberArgs {
     #[arg(allow_negative_numbers = true)]
     member: OsString,
     #[command(flatten)]
-    encoding: Encoding,
+    encoding: ArgumentEncoding,
     #[command(flatten)]
     options: WriteOptions,
 }

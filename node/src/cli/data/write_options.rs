@@ -7,7 +7,9 @@ use serde_json::json;
 
 use super::{
     saved_contexts::{self, SavedContext, parse_context},
-    text_output::{context_line, merged_document, value_lines, write_reply_lines},
+    text_output::{
+        context_line, format_sibling_values, format_write_reply, merged_document_of_reply,
+    },
 };
 use crate::cli::{
     failure::Failure,
@@ -111,8 +113,10 @@ impl WriteOptions {
         .await?;
         saved_contexts::save_context(client, bucket, key, &context_to_save(&written));
         out.print(WriteView::new(bucket, key, &written), || {
-            let mut lines = write_reply_lines(bucket, key, &written);
-            lines.extend(value_lines(merged_document(&written).into_iter()));
+            let mut lines = format_write_reply(bucket, key, &written);
+            lines.extend(format_sibling_values(
+                merged_document_of_reply(&written).into_iter(),
+            ));
             lines.extend(self.show_context.then(|| context_line(&written.context)));
             lines
         })
@@ -191,13 +195,13 @@ pub(super) async fn send<Kind>(
     }
     raw::write(write)
         .await
-        .map_err(|error| write_failure(error, retry_flags))
+        .map_err(|error| failure_with_retry_advice(error, retry_flags))
 }
 
 /// Converts the error of a write. If the write may have been applied, the message shows how to repeat
 /// it as the same operation. The message spells out the context, because `--context last` may mean
 /// another context by then.
-fn write_failure(error: Error, retry_flags: &str) -> Failure {
+fn failure_with_retry_advice(error: Error, retry_flags: &str) -> Failure {
     let retry = error.retry();
     let mut failure = Failure::from(error);
     if let Retry::SameOperation(id) = retry {
@@ -215,7 +219,7 @@ fn write_failure(error: Error, retry_flags: &str) -> Failure {
 /// siblings, its context must not be reused, because it covers values that the user has not seen.
 fn context_to_save(written: &WriteReply) -> SavedContext {
     let ours = |version: &Version| version.op_id == written.op_id;
-    let is_shown = written.siblings.iter().all(ours) || merged_document(written).is_some();
+    let is_shown = written.siblings.iter().all(ours) || merged_document_of_reply(written).is_some();
     if is_shown && written.unread_context.is_none() {
         SavedContext::Complete(Context::from_bytes(written.context.clone()))
     } else {

@@ -50,7 +50,7 @@ struct NodePorts {
 }
 
 /// Returns how many nodes each site has. `None` if no node has a site.
-fn site_counts(nodes: &[DevNode]) -> Option<SiteCounts> {
+fn node_counts_by_site(nodes: &[DevNode]) -> Option<SiteCounts> {
     let counts = group_by_site(nodes)
         .into_iter()
         .map(|(site, own)| format!("{site}={}", own.len()));
@@ -59,7 +59,7 @@ fn site_counts(nodes: &[DevNode]) -> Option<SiteCounts> {
 }
 
 /// Returns the `node.toml` line that simulates latency between sites.
-fn delay_setting(delay: Option<Duration>) -> String {
+fn site_latency_toml_line(delay: Option<Duration>) -> String {
     delay.map_or_else(String::new, |delay| {
         let ms = delay.as_millis();
         let file = network_partition::SITES_FILE;
@@ -67,11 +67,11 @@ fn delay_setting(delay: Option<Duration>) -> String {
     })
 }
 
-fn engine_setting(engine: Option<EngineSetting>) -> String {
+fn engine_toml_line(engine: Option<EngineSetting>) -> String {
     engine.map_or_else(String::new, |engine| format!("engine = \"{}\"\n", engine.0))
 }
 
-fn cors_origins_setting(origins: &[String]) -> String {
+fn cors_origins_toml_line(origins: &[String]) -> String {
     if origins.is_empty() {
         return String::new();
     }
@@ -101,7 +101,7 @@ impl DevTopology {
         for (flag, differs) in [
             (
                 "--sites",
-                self.sites.is_some() && self.sites != site_counts(nodes),
+                self.sites.is_some() && self.sites != node_counts_by_site(nodes),
             ),
             (
                 "--engine",
@@ -138,11 +138,11 @@ impl DevTopology {
     }
 
     /// Returns these options, with the missing ones taken from an existing dev cluster.
-    pub(super) fn with_defaults_from(&self, nodes: &[DevNode]) -> Self {
+    pub(super) fn with_defaults_from_existing(&self, nodes: &[DevNode]) -> Self {
         let first = &nodes[0];
         let zones = nodes.iter().map(|node| &node.zone);
         let zones = zones.collect::<BTreeSet<_>>().len();
-        let sites = site_counts(nodes).filter(|_| self.nodes.is_none());
+        let sites = node_counts_by_site(nodes).filter(|_| self.nodes.is_none());
         let nodes = u16::try_from(nodes.len());
         let zones = u16::try_from(zones);
         let quic = first.quic.port();
@@ -259,7 +259,7 @@ impl DevDirectory {
         if !path.exists() {
             let token = pki::issue_token(
                 &dir.join("ca"),
-                &pki::UserArgs::admin_user("dev-admin"),
+                &pki::CredentialUserArgs::admin_user("dev-admin"),
                 None,
             )?
             .text;
@@ -328,16 +328,16 @@ impl DevDirectory {
         }
         let cluster = format!("\n[cluster]\nname = \"dev\"\npartitions = 256\n{members}");
         for number in 1..=topology.node_count() {
-            self.create_node(
+            self.create_node_files(
                 number,
                 topology.ports_of_node(number)?,
                 &topology.zone_of_node(number),
                 &format!(
                     "{}{}{}{}redis_multi = \"{}\"\n",
-                    engine_setting(topology.engine),
+                    engine_toml_line(topology.engine),
                     site_setting(topology.site_of_node(number)),
-                    delay_setting(topology.delay),
-                    cors_origins_setting(topology.http_origins.as_deref().unwrap_or_default()),
+                    site_latency_toml_line(topology.delay),
+                    cors_origins_toml_line(topology.http_origins.as_deref().unwrap_or_default()),
                     topology.redis_multi.as_deref().unwrap_or("refuse")
                 ),
                 &cluster,
@@ -345,7 +345,7 @@ impl DevDirectory {
         }
         pki::issue_client_certificate(
             &ca,
-            &pki::UserArgs::admin_user("dev-admin"),
+            &pki::CredentialUserArgs::admin_user("dev-admin"),
             &self.dir.join("client"),
             None,
         )?;
@@ -354,7 +354,7 @@ impl DevDirectory {
 
     /// Creates the certificate and configuration of one node. `before` and `after` are added to the
     /// configuration before and after its `[tls]` section.
-    fn create_node(
+    fn create_node_files(
         &self,
         number: u16,
         ports: NodePorts,
@@ -447,14 +447,14 @@ impl DevDirectory {
             .collect();
         let join = format!(
             "{}{}{}{}join = [{}]\nredis_multi = \"{}\"\n",
-            engine_setting(first.engine),
+            engine_toml_line(first.engine),
             site_setting(site),
-            delay_setting(first.delay),
-            cors_origins_setting(&first.http_origins),
+            site_latency_toml_line(first.delay),
+            cors_origins_toml_line(&first.http_origins),
             addresses.join(", "),
             first.redis_multi
         );
-        self.create_node(count + 1, ports, &zone, &join, "")?;
+        self.create_node_files(count + 1, ports, &zone, &join, "")?;
         self.write_node_lists()?;
         DevNode::from_config(&self.dir, count + 1)
     }

@@ -29,7 +29,7 @@ pub(super) struct DevNetwork {
 impl DevNetwork {
     /// Reads the current simulated network partition. A node that was added since belongs to the
     /// side with the most nodes of its site, or else to the largest.
-    pub(super) fn read(dir: &Path) -> Result<Self, Failure> {
+    pub(super) fn read_partition_file(dir: &Path) -> Result<Self, Failure> {
         let mut network = Self::fully_connected(dir)?;
         let PartitionSides(mut sides) = PartitionSides::read(&network.file)?;
         let all = network.sides.concat();
@@ -73,8 +73,8 @@ impl DevNetwork {
     }
 
     /// Returns the current network with one more simulated partition, between these nodes and all others.
-    pub(super) fn cut(dir: &Path, numbers: &[u16]) -> Result<Self, Failure> {
-        let mut network = Self::read(dir)?;
+    pub(super) fn isolate_nodes(dir: &Path, numbers: &[u16]) -> Result<Self, Failure> {
+        let mut network = Self::read_partition_file(dir)?;
         if let Some(node) = network.nodes.iter().find(|node| !node.can_be_cut) {
             return Err(Failure::usage(format!(
                 "nothing was cut, because {} is not configured for simulated network partitions: \
@@ -100,8 +100,8 @@ impl DevNetwork {
         Ok(network)
     }
 
-    /// As [`cut`](Self::cut), for all nodes of a site.
-    pub(super) fn cut_site(dir: &Path, site: &str) -> Result<Self, Failure> {
+    /// As [`isolate_nodes`](Self::isolate_nodes), for all nodes of a site.
+    pub(super) fn isolate_site(dir: &Path, site: &str) -> Result<Self, Failure> {
         let nodes = DevNode::read_all_nodes(dir)?;
         let own = (1..=u16::MAX)
             .zip(&nodes)
@@ -117,12 +117,12 @@ impl DevNetwork {
                 "there is no site {site:?}, so nothing was cut; the sites are {known}"
             )));
         }
-        Self::cut(dir, &numbers)
+        Self::isolate_nodes(dir, &numbers)
     }
 
     /// Writes the file that describes the simulated network partition, and waits until every node's
     /// cached copy of the old file has expired.
-    pub(super) async fn save_and_wait(&self) -> Result<(), Failure> {
+    pub(super) async fn save_and_wait_for_nodes(&self) -> Result<(), Failure> {
         let text = PartitionSides(self.sides.clone()).to_string();
         replace_file(&self.file, text.as_bytes(), 0o644)?;
         tokio::time::sleep(FILE_CACHE_TTL).await;

@@ -367,7 +367,7 @@ impl DevNode {
         }
         // Also wait until the process has really ended: its command line vanishes from `/proc` before
         // its ports close.
-        while !has_ended(pid) && Instant::now() < deadline {
+        while !has_process_exited(pid) && Instant::now() < deadline {
             std::thread::sleep(Duration::from_millis(1));
         }
         Ok(())
@@ -375,7 +375,7 @@ impl DevNode {
 }
 
 /// Returns whether the process is gone, or is a zombie without threads.
-fn has_ended(pid: u32) -> bool {
+fn has_process_exited(pid: u32) -> bool {
     let Ok(stat) = fs::read_to_string(format!("/proc/{pid}/stat")) else {
         return true;
     };

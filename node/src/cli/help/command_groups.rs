@@ -8,21 +8,21 @@ use std::fmt::Write as _;
 use clap::{Command as Grammar, Subcommand as _};
 
 use crate::cli::{
-    arguments::ToolCommand, bulk::BulkCommand, cluster::ClusterCommand, data::DataCommand,
+    arguments::ShellOrManualCommand, bulk::BulkCommand, cluster::ClusterCommand, data::DataCommand,
     maintenance::MaintenanceCommand, node_setup::NodeCommand,
 };
 
 /// Returns whether a group declares the command with this name.
-type HasSubcommand = fn(&str) -> bool;
+type HasSubcommandFn = fn(&str) -> bool;
 
 /// The groups with their titles, in the order of the help text.
-const GROUPS: [(&str, HasSubcommand); 6] = [
+const GROUPS: [(&str, HasSubcommandFn); 6] = [
     ("Data", DataCommand::has_subcommand),
     ("Import, export and backup", BulkCommand::has_subcommand),
     ("Buckets, cluster and ring", ClusterCommand::has_subcommand),
     ("Maintenance", MaintenanceCommand::has_subcommand),
     ("Running nodes", NodeCommand::has_subcommand),
-    ("Shell and manual", ToolCommand::has_subcommand),
+    ("Shell and manual", ShellOrManualCommand::has_subcommand),
 ];
 
 /// Changes the top-level help text. Parsing, man pages and completions are not affected.

@@ -56,7 +56,7 @@ impl AcceptLossArgs {
         // Include the other replicas with the same loss: each must discard its own state of strong keys.
         let status = client.admin().status().await?;
         let mut pending = vec![node];
-        if LOST_RANGE_REPORTS_GATE.is_enabled_at(status.cluster_version) {
+        if LOST_RANGE_REPORTS_GATE.is_enabled_at_version(status.cluster_version) {
             let others = status
                 .nodes
                 .iter()

@@ -33,7 +33,7 @@ pub(crate) struct CompactArgs {}
 
 /// The progress of the compaction on one node.
 #[derive(Debug)]
-struct NodeCompaction {
+struct NodeCompactionProgress {
     /// The node's last response.
     status: CompactionStatus,
     responded_at: Instant,
@@ -43,8 +43,8 @@ struct NodeCompaction {
     bytes_before: Option<u64>,
 }
 
-impl NodeCompaction {
-    fn on_status(&mut self, status: CompactionStatus, started: bool) {
+impl NodeCompactionProgress {
+    fn update_from_status(&mut self, status: CompactionStatus, started: bool) {
         if status.silent {
             return;
         }
@@ -102,9 +102,12 @@ impl NodeCompaction {
     }
 }
 
-fn progress_table(nodes: &BTreeMap<String, NodeCompaction>) -> Vec<String> {
+fn progress_table(nodes: &BTreeMap<String, NodeCompactionProgress>) -> Vec<String> {
     let columns = [Left("NODE"), Left("STEP"), Right("BEFORE"), Right("NOW")];
-    let mut lines = table(columns, nodes.values().map(NodeCompaction::table_row));
+    let mut lines = table(
+        columns,
+        nodes.values().map(NodeCompactionProgress::table_row),
+    );
     for (name, node) in nodes {
         lines.extend(
             node.failure_reason()
@@ -133,22 +136,22 @@ impl CompactArgs {
             };
             let mut needs_request = false;
             for status in rows {
-                let node = nodes
-                    .entry(status.node.clone())
-                    .or_insert_with(|| NodeCompaction {
-                        status: status.clone(),
-                        responded_at: Instant::now(),
-                        awaited_request: None,
-                        bytes_before: None,
-                    });
+                let node =
+                    nodes
+                        .entry(status.node.clone())
+                        .or_insert_with(|| NodeCompactionProgress {
+                            status: status.clone(),
+                            responded_at: Instant::now(),
+                            awaited_request: None,
+                            bytes_before: None,
+                        });
                 let responds = !status.silent;
-                node.on_status(status, start);
+                node.update_from_status(status, start);
                 needs_request |= responds && node.awaited_request.is_none();
             }
             start = needs_request;
-            let json =
-                json!({ "nodes": nodes.values().map(NodeCompaction::to_json).collect::<Vec<_>>() });
-            let has_failed = |node: &NodeCompaction| node.failure_reason().is_some();
+            let json = json!({ "nodes": nodes.values().map(NodeCompactionProgress::to_json).collect::<Vec<_>>() });
+            let has_failed = |node: &NodeCompactionProgress| node.failure_reason().is_some();
             if nodes
                 .values()
                 .all(|node| node.has_ended() || has_failed(node))

@@ -35,7 +35,7 @@ impl HintsArgs {
             })
         };
         if self.watch {
-            return watch::watch(out, fetch).await;
+            return watch::poll_and_redraw(out, fetch).await;
         }
         let RenderedOutput { json, lines } = fetch().await?;
         out.print(json, || lines)

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use quorate_client::Client;
 use quorate_server::view::{self, cluster::SyncView};
-use quorate_wire::{ConvergenceWait, ErrorCode, PairStatus, RepairReport};
+use quorate_wire::{ConvergenceTracker, ErrorCode, PairStatus, RepairReport};
 
 use crate::cli::{
     failure::Failure,
@@ -77,7 +77,7 @@ fn replica_sync_table(reply: &RepairReport) -> Vec<String> {
     table(columns, rows)
 }
 
-fn unresponsive_lines(reply: &RepairReport) -> impl Iterator<Item = String> {
+fn unresponsive_node_lines(reply: &RepairReport) -> impl Iterator<Item = String> {
     reply
         .silent
         .iter()
@@ -85,7 +85,7 @@ fn unresponsive_lines(reply: &RepairReport) -> impl Iterator<Item = String> {
 }
 
 /// Describes the replica pairs that have not been compared yet, and the unresponsive nodes.
-fn pending_reasons(reply: &RepairReport) -> Vec<String> {
+fn not_converged_reasons(reply: &RepairReport) -> Vec<String> {
     let unfinished = reply.pairs.iter().filter(|pair| !pair.done).map(|pair| {
         let PairStatus {
             node,
@@ -96,7 +96,7 @@ fn pending_reasons(reply: &RepairReport) -> Vec<String> {
         let last_error = last_error.as_deref().unwrap_or("not compared yet");
         format!("{node} and {peer}: {last_error}")
     });
-    unresponsive_lines(reply).chain(unfinished).collect()
+    unresponsive_node_lines(reply).chain(unfinished).collect()
 }
 
 /// Clears `done` on the replica pairs that last agreed more than `age` ago, and returns whether any changed.
@@ -136,13 +136,13 @@ impl RepairArgs {
         if !self.wait {
             return out.print(SyncView::new(&reply), || {
                 let mut lines = vec![format!("comparing {} pairs of replicas", reply.pairs.len())];
-                lines.extend(unresponsive_lines(&reply).map(|reason| format!("! {reason}")));
+                lines.extend(unresponsive_node_lines(&reply).map(|reason| format!("! {reason}")));
                 lines
             });
         }
         loop {
             let must_ask_again = discard_earlier_comparisons(&mut reply, began.elapsed());
-            let pending = pending_reasons(&reply);
+            let pending = not_converged_reasons(&reply);
             if pending.is_empty() {
                 return out.print(SyncView::new(&reply), || replica_sync_table(&reply));
             }
@@ -176,11 +176,11 @@ pub(crate) async fn wait_converged(
     let began = Instant::now();
     let until = began + timeout.unwrap_or(CONVERGENCE_TIMEOUT);
     let mut notes = WaitReasonPrinter::default();
-    let mut wait = ConvergenceWait::default();
+    let mut wait = ConvergenceTracker::default();
     loop {
         let sent = began.elapsed();
-        let mut reply = fetch_report(client, None, wait.needs_repair()).await;
-        if wait.needs_repair() && reply.is_err() {
+        let mut reply = fetch_report(client, None, wait.should_start_repair()).await;
+        if wait.should_start_repair() && reply.is_err() {
             // Only an administrator may start a repair. Others wait for the periodic comparisons.
             reply = fetch_report(client, None, false).await;
         }
@@ -230,7 +230,7 @@ mod tests {
             };
             let asks_again = discard_earlier_comparisons(&mut reply, Duration::from_secs(1));
             assert_eq!(
-                (pending_reasons(&reply).is_empty(), asks_again),
+                (not_converged_reasons(&reply).is_empty(), asks_again),
                 (counts, !counts)
             );
         }

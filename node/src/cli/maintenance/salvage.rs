@@ -26,15 +26,15 @@ use serde::Serialize;
 use serde_json::{Value, json, value::RawValue};
 
 use self::{
-    offline_store::{BucketSelection, DirectoryReader, PAGE_ROWS, SalvageReport},
-    restore::{VersionRestore, is_restored_copy},
+    offline_store::{BucketSelection, OfflineStoreReader, PAGE_ROWS, SalvageReport},
+    restore::{SalvagedVersionWriter, is_restored_copy},
 };
 use crate::cli::{
     failure::Failure,
     terminal::{
-        input::Encoding,
+        input::ArgumentEncoding,
         output::Out,
-        quoting::{show_conflicts, show_key_and_sort},
+        quoting::{format_field_conflicts, show_key_and_sort},
     },
 };
 
@@ -55,7 +55,7 @@ pub(crate) struct SalvageArgs {
     /// The key. In a sorted bucket, it selects all its items.
     key: Option<OsString>,
     #[command(flatten)]
-    encoding: Encoding,
+    encoding: ArgumentEncoding,
     /// Write back the values that no replica has, as siblings of the existing values. With --all,
     /// values that have since been replaced or deleted stay in quarantine, as do documents that
     /// differ from the current version. If you specify a document's key, its missing fields are
@@ -75,7 +75,7 @@ pub(crate) struct SalvageArgs {
 
 /// The status of a quarantined version, compared with the key's current replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum VersionStatus {
+enum QuarantinedVersionStatus {
     /// A replica holds the version, or a restored copy of it.
     Present,
     /// A replica knows that the version was replaced or deleted.
@@ -88,7 +88,7 @@ enum VersionStatus {
     Differs,
 }
 
-impl VersionStatus {
+impl QuarantinedVersionStatus {
     const fn as_str(self) -> &'static str {
         match self {
             Self::Present => "held",
@@ -150,17 +150,17 @@ fn is_directory_argument(node: &str) -> bool {
 }
 
 /// Where the next page of records comes from.
-enum PageSource {
+enum SalvageRecordSource {
     /// A node's quarantine, after this cursor.
     Node(Option<Bytes>),
-    Directory(DirectoryReader),
+    Directory(OfflineStoreReader),
     Ended,
 }
 
-impl PageSource {
+impl SalvageRecordSource {
     async fn finish_reading(self) -> Result<Option<SalvageReport>, Failure> {
         match self {
-            Self::Directory(reader) => reader.finish().await.map(Some),
+            Self::Directory(reader) => reader.finish_and_report().await.map(Some),
             Self::Node(_) | Self::Ended => Ok(None),
         }
     }
@@ -186,7 +186,7 @@ struct QuarantineRowView<'a> {
 
 /// The results of restoring and discarding.
 #[derive(Debug, Default)]
-struct SalvageResult {
+struct RestoreAndDiscardCounts {
     restored: u64,
     already_present: u64,
     replaced: u64,
@@ -225,12 +225,12 @@ impl SalvageArgs {
         }
     }
 
-    async fn open_record_source(&self, client: &Client) -> Result<PageSource, Failure> {
+    async fn open_record_source(&self, client: &Client) -> Result<SalvageRecordSource, Failure> {
         if !is_directory_argument(&self.node) {
             if self.bucket.is_some() && self.key.is_none() {
                 return Err(Failure::usage("with a NODE, a BUCKET needs a KEY"));
             }
-            return Ok(PageSource::Node(None));
+            return Ok(SalvageRecordSource::Node(None));
         }
         if self.discard {
             return Err(Failure::usage(
@@ -248,27 +248,28 @@ impl SalvageArgs {
             cluster_buckets: existing,
             is_restoring: self.restore,
         };
-        DirectoryReader::start(self.node.as_ref(), selection).map(PageSource::Directory)
+        OfflineStoreReader::spawn_reader_thread(self.node.as_ref(), selection)
+            .map(SalvageRecordSource::Directory)
     }
 
     async fn next_page(
         &self,
         client: &Client,
-        pages: &mut PageSource,
+        pages: &mut SalvageRecordSource,
     ) -> Result<Option<Vec<QuarantineRow>>, Failure> {
         let after = match pages {
-            PageSource::Node(after) => after.take(),
-            PageSource::Directory(reader) => return Ok(reader.next().await),
-            PageSource::Ended => return Ok(None),
+            SalvageRecordSource::Node(after) => after.take(),
+            SalvageRecordSource::Directory(reader) => return Ok(reader.next_record_page().await),
+            SalvageRecordSource::Ended => return Ok(None),
         };
         let node = self.node.clone();
         let request = MaintenanceRequest::Quarantine { node, after };
         let MaintenanceReply::Quarantine(page) = raw::maintenance(client, request).await? else {
             return Err(Failure::unexpected_response());
         };
-        *pages = page
-            .next
-            .map_or(PageSource::Ended, |next| PageSource::Node(Some(next)));
+        *pages = page.next.map_or(SalvageRecordSource::Ended, |next| {
+            SalvageRecordSource::Node(Some(next))
+        });
         Ok(Some(page.rows))
     }
 
@@ -284,7 +285,7 @@ impl SalvageArgs {
         Ok(count)
     }
 
-    fn is_selected(&self, row: &QuarantineRow, key: Option<&Bytes>) -> bool {
+    fn matches_bucket_and_key(&self, row: &QuarantineRow, key: Option<&Bytes>) -> bool {
         let bucket = self
             .bucket
             .as_ref()
@@ -295,7 +296,7 @@ impl SalvageArgs {
     async fn list_quarantined(
         &self,
         client: &Client,
-        mut pages: PageSource,
+        mut pages: SalvageRecordSource,
         key: Option<&Bytes>,
         out: &mut Out,
     ) -> Result<(), Failure> {
@@ -304,15 +305,18 @@ impl SalvageArgs {
         let mut lines = Vec::new();
         let mut by_status = BTreeMap::<_, u64>::new();
         while let Some(rows) = self.next_page(client, &mut pages).await? {
-            for row in rows.iter().filter(|row| self.is_selected(row, key)) {
+            for row in rows
+                .iter()
+                .filter(|row| self.matches_bucket_and_key(row, key))
+            {
                 totals.count_record(row);
                 if listed.len() < self.limit {
-                    let states = version_statuses(client, row).await?;
+                    let states = compare_versions_to_replicas(client, row).await?;
                     for state in &states {
                         *by_status.entry(state.as_str()).or_default() += 1;
                     }
-                    lines.extend(row_lines(row, &states));
-                    listed.push(row_json(row, &states));
+                    lines.extend(quarantined_record_lines(row, &states));
+                    listed.push(quarantined_record_json(row, &states));
                 }
             }
         }
@@ -350,17 +354,17 @@ impl SalvageArgs {
     async fn restore_or_discard(
         &self,
         client: &Client,
-        mut pages: PageSource,
+        mut pages: SalvageRecordSource,
         key: Option<&Bytes>,
         out: &mut Out,
     ) -> Result<u8, Failure> {
-        let mut counts = SalvageResult::default();
+        let mut counts = RestoreAndDiscardCounts::default();
         let mut has_match = false;
         while let Some(rows) = self.next_page(client, &mut pages).await? {
             let mut to_discard = Vec::new();
             let rows: Vec<_> = rows
                 .iter()
-                .filter(|row| self.is_selected(row, key))
+                .filter(|row| self.matches_bucket_and_key(row, key))
                 .collect();
             has_match |= !rows.is_empty();
             // A quarantine may hold several records of one key, which must be restored in order.
@@ -371,7 +375,7 @@ impl SalvageArgs {
                 1
             }) {
                 let handled = rows.iter().map(|row| async move {
-                    let mut counts = SalvageResult::default();
+                    let mut counts = RestoreAndDiscardCounts::default();
                     let can_discard =
                         self.discard || self.restore_record(client, row, &mut counts).await?;
                     Ok::<_, Failure>((counts, can_discard.then(|| row.id.clone())))
@@ -384,7 +388,9 @@ impl SalvageArgs {
             counts.discarded += self.discard_records(client, to_discard).await?;
         }
         let report = pages.finish_reading().await?;
-        let is_complete = report.as_ref().is_none_or(SalvageReport::is_complete);
+        let is_complete = report
+            .as_ref()
+            .is_none_or(SalvageReport::is_everything_salvaged);
         if self.restore && key.is_some() && !has_match && is_complete {
             let node = &self.node;
             let message = format!(
@@ -412,7 +418,7 @@ impl SalvageArgs {
         &self,
         client: &Client,
         row: &QuarantineRow,
-        counts: &mut SalvageResult,
+        counts: &mut RestoreAndDiscardCounts,
     ) -> Result<bool, Failure> {
         if row.corrupt || row.bucket.is_none() {
             let why = if row.corrupt {
@@ -423,35 +429,37 @@ impl SalvageArgs {
             counts.add_failure(row, &ErrorBody::new(ErrorCode::NotFound, why));
             return Ok(false);
         }
-        let states = version_statuses(client, row).await?;
+        let states = compare_versions_to_replicas(client, row).await?;
         let mut can_discard = true;
         for ((version, state), ttl) in row.versions.iter().zip(states).zip(&row.ttls_ms) {
             let Some(value) = &version.value else {
                 continue;
             };
             match state {
-                VersionStatus::Present => counts.already_present += 1,
-                VersionStatus::Replaced | VersionStatus::Differs if self.all => {
+                QuarantinedVersionStatus::Present => counts.already_present += 1,
+                QuarantinedVersionStatus::Replaced | QuarantinedVersionStatus::Differs
+                    if self.all =>
+                {
                     counts.replaced += 1;
                     can_discard = false;
                 }
-                VersionStatus::Unconfirmed if self.all => {
+                QuarantinedVersionStatus::Unconfirmed if self.all => {
                     let why = "a replica that may know of its deletion has not responded; repeat the \
                                command when all replicas are up, or specify the key";
                     counts.add_failure(row, &ErrorBody::new(ErrorCode::Unavailable, why));
                     can_discard = false;
                 }
-                VersionStatus::Replaced
-                | VersionStatus::Differs
-                | VersionStatus::Missing
-                | VersionStatus::Unconfirmed => {
-                    let restore = VersionRestore {
+                QuarantinedVersionStatus::Replaced
+                | QuarantinedVersionStatus::Differs
+                | QuarantinedVersionStatus::Missing
+                | QuarantinedVersionStatus::Unconfirmed => {
+                    let restore = SalvagedVersionWriter {
                         bucket: bucket_name(row),
                         row,
                         version,
                         value,
                         ttl_ms: *ttl,
-                        is_replaced: state == VersionStatus::Replaced,
+                        is_replaced: state == QuarantinedVersionStatus::Replaced,
                         is_key_specified: !self.all,
                     };
                     match restore.run(client).await {
@@ -473,12 +481,12 @@ impl SalvageArgs {
 }
 
 /// The state of each version of a record, according to the replicas.
-async fn version_statuses(
+async fn compare_versions_to_replicas(
     client: &Client,
     row: &QuarantineRow,
-) -> Result<Vec<VersionStatus>, Failure> {
+) -> Result<Vec<QuarantinedVersionStatus>, Failure> {
     if row.bucket.is_none() || row.versions.is_empty() {
-        return Ok(vec![VersionStatus::Missing; row.versions.len()]);
+        return Ok(vec![QuarantinedVersionStatus::Missing; row.versions.len()]);
     }
     let explained = client
         .admin()
@@ -487,7 +495,7 @@ async fn version_statuses(
     let explained = match explained.map_err(Failure::from) {
         // The records of a directory may belong to a bucket that no longer exists.
         Err(failure) if failure.code == ErrorCode::UnknownBucket => {
-            return Ok(vec![VersionStatus::Missing; row.versions.len()]);
+            return Ok(vec![QuarantinedVersionStatus::Missing; row.versions.len()]);
         }
         explained => explained?,
     };
@@ -510,10 +518,10 @@ async fn version_statuses(
         if stored.any(|stored| {
             is_same_version(mode, stored, version) || is_restored_copy(stored, row, version)
         }) {
-            return VersionStatus::Present;
+            return QuarantinedVersionStatus::Present;
         }
         if mode == Mode::Document && !clock.is_empty() {
-            return VersionStatus::Differs;
+            return QuarantinedVersionStatus::Differs;
         }
         let named = version.dot.rsplit_once(':');
         let covered = named.is_some_and(|(actor, n)| {
@@ -522,14 +530,14 @@ async fn version_statuses(
                 .is_ok_and(|n: u64| known.is_some_and(|known| n <= known))
         });
         if covered || is_strong || is_recounted {
-            VersionStatus::Replaced
+            QuarantinedVersionStatus::Replaced
         } else if replicas
             .iter()
             .any(|replica| replica.state == CopyState::Silent)
         {
-            VersionStatus::Unconfirmed
+            QuarantinedVersionStatus::Unconfirmed
         } else {
-            VersionStatus::Missing
+            QuarantinedVersionStatus::Missing
         }
     };
     Ok(row.versions.iter().map(state).collect())
@@ -559,7 +567,10 @@ fn quarantine_reason(row: &QuarantineRow) -> &'static str {
     row.reason.map_or("", QuarantineReason::as_str)
 }
 
-fn row_json(row: &QuarantineRow, states: &[VersionStatus]) -> Box<RawValue> {
+fn quarantined_record_json(
+    row: &QuarantineRow,
+    states: &[QuarantinedVersionStatus],
+) -> Box<RawValue> {
     let mut json = view::json(BucketKeyView::new(bucket_name(row), &record_key_name(row)));
     json["since"] = json!(rfc3339(row.since_ms));
     json["why"] = json!(quarantine_reason(row));
@@ -580,7 +591,10 @@ fn row_json(row: &QuarantineRow, states: &[VersionStatus]) -> Box<RawValue> {
     })
 }
 
-fn row_lines(row: &QuarantineRow, states: &[VersionStatus]) -> Vec<String> {
+fn quarantined_record_lines(
+    row: &QuarantineRow,
+    states: &[QuarantinedVersionStatus],
+) -> Vec<String> {
     let bucket = row.bucket.as_deref().unwrap_or("(dropped)");
     let mut head = format!(
         "{bucket} {}   {}",
@@ -602,12 +616,12 @@ fn row_lines(row: &QuarantineRow, states: &[VersionStatus]) -> Vec<String> {
         };
         let written = rfc3339(version.written_at_ms);
         lines.push(format!("  {:<8}  {value}    {written}", state.as_str()));
-        lines.extend(show_conflicts(version).map(|text| format!("            {text}")));
+        lines.extend(format_field_conflicts(version).map(|text| format!("            {text}")));
     }
     lines
 }
 
-impl SalvageResult {
+impl RestoreAndDiscardCounts {
     fn add_failure(&mut self, row: &QuarantineRow, error: &ErrorBody) {
         let mut json = view::json(BucketKeyView::new(bucket_name(row), &record_key_name(row)));
         json["code"] = json!(error.code.as_str());

@@ -49,7 +49,7 @@ fn scrubs_json(rows: &[ScrubStatus], awaited: &BTreeMap<String, u64>) -> Value {
     json!({ "nodes": rows.collect::<Vec<_>>() })
 }
 
-fn scrub_lines(rows: &[ScrubStatus]) -> Vec<String> {
+fn scrub_status_table(rows: &[ScrubStatus]) -> Vec<String> {
     let columns = [
         Left("NODE"),
         Right("COVERED"),
@@ -84,7 +84,7 @@ impl ScrubArgs {
         out: &mut Out,
     ) -> Result<u8, Failure> {
         let until = Instant::now() + timeout.unwrap_or(DEFAULT_TIMEOUT);
-        let mut rows = fetch_scrubs(client, true).await?;
+        let mut rows = fetch_scrub_statuses(client, true).await?;
         let mut awaited = BTreeMap::new();
         record_awaited_scrubs(&mut awaited, &rows);
         if !self.wait {
@@ -108,11 +108,11 @@ impl ScrubArgs {
                 let is_refilling = |node: &&NodeStatus| node.gaps > 0 && !node.has_data_loss();
                 let Some(NodeStatus { name, .. }) = nodes.iter().find(is_refilling) else {
                     let losses: Vec<_> =
-                        condition_messages(&nodes, ConditionKind::DataLoss).collect();
+                        node_condition_messages(&nodes, ConditionKind::DataLoss).collect();
                     let code = u8::from(!losses.is_empty());
                     let mut json = scrubs_json(&rows, &awaited);
                     json["data_loss"] = json!(losses);
-                    out.print(json, || [scrub_lines(&rows), losses].concat())?;
+                    out.print(json, || [scrub_status_table(&rows), losses].concat())?;
                     return Ok(code);
                 };
                 format!("{name} has not refilled its gaps yet; see `quorate cluster status`")
@@ -142,7 +142,7 @@ impl ScrubArgs {
                         .is_none_or(|number| row.wished < *number)
             };
             let again = rows.iter().any(lost);
-            rows = fetch_scrubs(client, again).await?;
+            rows = fetch_scrub_statuses(client, again).await?;
             if again {
                 record_awaited_scrubs(&mut awaited, &rows);
             }
@@ -154,13 +154,16 @@ impl ScrubArgs {
 /// scrub never ends.
 async fn fail_on_legacy_corrupt_store(client: &Client) -> Result<Vec<NodeStatus>, Failure> {
     let nodes = client.admin().status().await?.nodes;
-    if let Some(message) = condition_messages(&nodes, ConditionKind::CorruptStore).next() {
+    if let Some(message) = node_condition_messages(&nodes, ConditionKind::CorruptStore).next() {
         return Err(Failure::new(ErrorCode::Unavailable, message));
     }
     Ok(nodes)
 }
 
-fn condition_messages(nodes: &[NodeStatus], kind: ConditionKind) -> impl Iterator<Item = String> {
+fn node_condition_messages(
+    nodes: &[NodeStatus],
+    kind: ConditionKind,
+) -> impl Iterator<Item = String> {
     let conditions = nodes.iter().flat_map(|node| &node.conditions);
     conditions
         .filter(move |found| found.kind == kind)
@@ -194,7 +197,7 @@ fn unfinished_nodes(rows: &[ScrubStatus], awaited: &BTreeMap<String, u64>) -> Ve
 }
 
 /// Asks all nodes for the progress of their scrubs. With `start`, each also begins a new one.
-async fn fetch_scrubs(client: &Client, start: bool) -> Result<Vec<ScrubStatus>, Failure> {
+async fn fetch_scrub_statuses(client: &Client, start: bool) -> Result<Vec<ScrubStatus>, Failure> {
     Ok(if start {
         client.admin().start_scrub().await?
     } else {

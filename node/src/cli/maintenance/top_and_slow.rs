@@ -28,8 +28,8 @@ use crate::cli::{
 };
 
 /// Row limits for the table of busiest keys and for the other tables, to fit one screen. JSON has more rows.
-const KEY_ROWS: usize = 10;
-const OTHER_ROWS: usize = 5;
+const BUSIEST_KEY_ROWS_MAX: usize = 10;
+const OTHER_TABLE_ROWS_MAX: usize = 5;
 /// The maximum number of characters of a key or a name in a table.
 const CELL_CHARS_MAX: usize = 60;
 /// Printed after the error messages, because their "nothing was applied" refers to only one attempt.
@@ -50,11 +50,11 @@ impl TopArgs {
             let report = client.admin().top().await?;
             Ok(RenderedOutput {
                 json: view::json(TopView::new(&report)),
-                lines: top_lines(&report),
+                lines: format_top_report(&report),
             })
         };
         if !self.once && !out.is_captured() {
-            return watch::watch(out, fetch).await;
+            return watch::poll_and_redraw(out, fetch).await;
         }
         let RenderedOutput { json, lines } = fetch().await?;
         out.print(json, || lines)
@@ -72,12 +72,12 @@ pub(crate) struct SlowArgs {
 impl SlowArgs {
     pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
         let report = client.admin().slow(self.limit).await?;
-        out.print(SlowView::new(&report), || slow_lines(&report))
+        out.print(SlowView::new(&report), || format_slow_requests(&report))
     }
 }
 
 /// Escapes a client-supplied name, and shortens it in the middle, as long keys often differ only at the ends.
-fn name_cell(bytes: impl AsRef<[u8]>) -> String {
+fn escape_and_shorten_name(bytes: impl AsRef<[u8]>) -> String {
     let text = show_key(bytes.as_ref());
     let mut chars: Vec<char> = text.chars().collect();
     if chars.len() > CELL_CHARS_MAX {
@@ -87,27 +87,27 @@ fn name_cell(bytes: impl AsRef<[u8]>) -> String {
     chars.into_iter().collect()
 }
 
-fn unresponsive_line(nodes: &[String]) -> Option<String> {
+fn unresponsive_nodes_line(nodes: &[String]) -> Option<String> {
     (!nodes.is_empty()).then(|| format!("! no response from {}", nodes.join(", ")))
 }
 
-fn top_lines(report: &TopReport) -> Vec<String> {
+fn format_top_report(report: &TopReport) -> Vec<String> {
     let rate = |per_minute| format!("{:.1}", per_minute_to_per_second(per_minute));
     let names = |heading, entries: &[BusyName]| {
-        let rows = entries.iter().take(OTHER_ROWS);
-        let rows = rows.map(|entry| [rate(entry.per_minute), name_cell(&entry.name)]);
+        let rows = entries.iter().take(OTHER_TABLE_ROWS_MAX);
+        let rows = rows.map(|entry| [rate(entry.per_minute), escape_and_shorten_name(&entry.name)]);
         table([Right("PER SECOND"), Left(heading)], rows)
     };
     let mut parts = Vec::new();
     if report.buckets.is_empty() {
         parts.push(vec!["no requests in the last few seconds".to_owned()]);
     } else {
-        let rows = report.keys.iter().take(KEY_ROWS);
+        let rows = report.keys.iter().take(BUSIEST_KEY_ROWS_MAX);
         let rows = rows.map(|entry| {
             [
                 rate(entry.per_minute),
-                name_cell(&entry.bucket),
-                name_cell(&entry.key),
+                escape_and_shorten_name(&entry.bucket),
+                escape_and_shorten_name(&entry.key),
             ]
         });
         parts.push(table(
@@ -118,12 +118,12 @@ fn top_lines(report: &TopReport) -> Vec<String> {
         parts.push(names("USER", &report.users));
     }
     if !report.largest.is_empty() {
-        let rows = report.largest.iter().take(OTHER_ROWS);
+        let rows = report.largest.iter().take(OTHER_TABLE_ROWS_MAX);
         let rows = rows.map(|entry| {
             [
                 format_size(entry.bytes),
-                name_cell(&entry.bucket),
-                name_cell(&entry.key),
+                escape_and_shorten_name(&entry.bucket),
+                escape_and_shorten_name(&entry.key),
             ]
         });
         parts.push(table(
@@ -132,11 +132,11 @@ fn top_lines(report: &TopReport) -> Vec<String> {
         ));
     }
     let mut lines = parts.join(&String::new());
-    lines.extend(unresponsive_line(&report.silent));
+    lines.extend(unresponsive_nodes_line(&report.silent));
     lines
 }
 
-fn slow_lines(report: &SlowReport) -> Vec<String> {
+fn format_slow_requests(report: &SlowReport) -> Vec<String> {
     let row = |request: &SlowRequest| {
         let ended = UNIX_EPOCH + Duration::from_millis(request.ended_ms);
         let age = SystemTime::now().duration_since(ended).unwrap_or_default();
@@ -144,9 +144,9 @@ fn slow_lines(report: &SlowReport) -> Vec<String> {
             format!("{:.3}", Duration::from_micros(request.micros).as_secs_f64()),
             format_duration(age.as_secs()),
             request.op.clone(),
-            name_cell(&request.bucket),
-            name_cell(&request.key),
-            name_cell(&request.user),
+            escape_and_shorten_name(&request.bucket),
+            escape_and_shorten_name(&request.key),
+            escape_and_shorten_name(&request.user),
             request.node.clone(),
             request.forwarded_by.clone().unwrap_or_default(),
             abridged_name_list(&request.waited_for, 3),
@@ -171,13 +171,13 @@ fn slow_lines(report: &SlowReport) -> Vec<String> {
         table(columns, report.requests.iter().map(row))
     };
     lines.extend(wait_causes_line(&report.requests));
-    lines.extend(message_lines(&report.requests));
-    lines.extend(unresponsive_line(&report.silent));
+    lines.extend(latest_error_message_lines(&report.requests));
+    lines.extend(unresponsive_nodes_line(&report.silent));
     lines
 }
 
 /// Returns the latest message of each error code, and a note on how to read them.
-fn message_lines(requests: &[SlowRequest]) -> Vec<String> {
+fn latest_error_message_lines(requests: &[SlowRequest]) -> Vec<String> {
     let mut requests: Vec<_> = requests.iter().collect();
     requests.sort_by_key(|request| request.ended_ms);
     let mut latest = BTreeMap::new();
@@ -268,20 +268,26 @@ mod tests {
             message: Some(message.to_owned()),
             ..SlowRequest::default()
         };
-        let lines = message_lines(&[rejected(2, "n3\nis down"), rejected(1, "older")]);
+        let lines = latest_error_message_lines(&[rejected(2, "n3\nis down"), rejected(1, "older")]);
         assert_eq!(
             lines,
             [r"latest unavailable, on n1: n3\nis down", ATTEMPTS_NOTE]
         );
-        assert_eq!(message_lines(&[slow_request("n1", "n3", 20)]).len(), 0);
+        assert_eq!(
+            latest_error_message_lines(&[slow_request("n1", "n3", 20)]).len(),
+            0
+        );
     }
 
     #[test]
     fn escaped_and_shortened_keys_stay_distinct() {
         assert_ne!(
-            name_cell("€".repeat(99) + "1"),
-            name_cell("€".repeat(99) + "2")
+            escape_and_shorten_name("€".repeat(99) + "1"),
+            escape_and_shorten_name("€".repeat(99) + "2")
         );
-        assert_ne!(name_cell("a\n"), name_cell(r"a\n"));
+        assert_ne!(
+            escape_and_shorten_name("a\n"),
+            escape_and_shorten_name(r"a\n")
+        );
     }
 }

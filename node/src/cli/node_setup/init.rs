@@ -104,7 +104,7 @@ impl InitialMember {
             }
         }
         member.to_ring_member().map_err(|error| error.to_string())?;
-        pki::check_name(&member.name).map_err(|failure| failure.message)?;
+        pki::check_identity_name(&member.name).map_err(|failure| failure.message)?;
         // The name becomes the node's directory, so it must not collide with the other generated files.
         let name = Path::new(&member.name);
         let is_profile = name.extension().is_some_and(|end| end == "toml");
@@ -165,7 +165,7 @@ impl InitArgs {
 
     /// Checks the arguments and the directory, and returns the nodes.
     fn validate_and_parse_members(&self) -> Result<Vec<InitialMember>, String> {
-        pki::check_name(&self.cluster_name).map_err(|failure| failure.message)?;
+        pki::check_identity_name(&self.cluster_name).map_err(|failure| failure.message)?;
         self.alias.iter().try_for_each(|host| check_host(host))?;
         let mut initial_members: Vec<InitialMember> = Vec::new();
         for (number, text) in (1..).zip(&self.initial_members) {
@@ -275,7 +275,7 @@ impl InitArgs {
         }
         pki::issue_client_certificate(
             &ca,
-            &pki::UserArgs::admin_user("admin"),
+            &pki::CredentialUserArgs::admin_user("admin"),
             &self.out.join("client"),
             None,
         )?;

@@ -43,7 +43,7 @@ pub(super) const TOKEN_KEY_FILE: &str = "token.key";
 
 /// The user to whom a certificate or a token is issued.
 #[derive(Debug, clap::Args)]
-pub(crate) struct UserArgs {
+pub(crate) struct CredentialUserArgs {
     /// The user's role, which limits the operations that are allowed.
     #[arg(long, value_parser = ["read", "write", "admin"])]
     pub(super) role: String,
@@ -55,7 +55,7 @@ pub(crate) struct UserArgs {
     pub(super) scoped: bool,
 }
 
-impl UserArgs {
+impl CredentialUserArgs {
     pub(crate) fn admin_user(name: &str) -> Self {
         Self {
             role: "admin".to_owned(),
@@ -68,7 +68,7 @@ impl UserArgs {
         self.name.as_ref().unwrap_or(&self.role)
     }
 
-    fn checked_role(&self) -> Result<message::Role, Failure> {
+    fn parse_role(&self) -> Result<message::Role, Failure> {
         match self.role.as_str() {
             "read" => Ok(message::Role::Read),
             "write" => Ok(message::Role::Write),
@@ -191,12 +191,12 @@ impl IssuedCert {
             identity: Identity::of(&der).map_err(|error| bad(&error))?,
             issuer: common_name(parsed.issuer()),
             hosts: subject_alt_names(&parsed),
-            key: read_key(&path.with_extension("key"))?,
+            key: read_private_key(&path.with_extension("key"))?,
         })
     }
 }
 
-pub(super) fn read_key(file: &Path) -> Result<KeyPair, Failure> {
+pub(super) fn read_private_key(file: &Path) -> Result<KeyPair, Failure> {
     let bad = |why: &dyn Display| Failure::usage(format!("{}: {why}", file.display()));
     let text = fs::read_to_string(file).map_err(|error| bad(&error))?;
     KeyPair::from_pem(&text).map_err(|error| bad(&error))
@@ -303,7 +303,7 @@ impl CertificateAuthority {
     }
 
     /// Returns the text of `ca.pem`: the certificates that nodes and clients trust.
-    fn trusted_pem(&self) -> String {
+    fn trusted_ca_pem(&self) -> String {
         let anchors = [&self.signer].into_iter().chain(&self.other_anchor);
         anchors.map(|anchor| anchor.pem.as_str()).collect()
     }
@@ -383,7 +383,7 @@ pub(crate) fn issue_node_certificate(
     let (certificate, expires) = authority.issue_certificate(&identity, hosts, &key, expires)?;
     let files = vec!["ca.pem", "node.pem", "node.key", "cluster.key"];
     create_key_dir(out, &files)?;
-    write_new_file(&out.join("ca.pem"), &authority.trusted_pem(), 0o644)?;
+    write_new_file(&out.join("ca.pem"), &authority.trusted_ca_pem(), 0o644)?;
     write_new_file(&out.join("node.pem"), &certificate, 0o644)?;
     write_new_file(&out.join("node.key"), &key.serialize_pem(), 0o600)?;
     write_new_file(&out.join("cluster.key"), &authority.secret, 0o600)?;
@@ -393,12 +393,12 @@ pub(crate) fn issue_node_certificate(
 /// Creates a client's certificate.
 pub(crate) fn issue_client_certificate(
     ca: &Path,
-    user: &UserArgs,
+    user: &CredentialUserArgs,
     out: &Path,
     expires: Option<Duration>,
 ) -> Result<IssuedFiles, Failure> {
     let authority = CertificateAuthority::read(ca)?;
-    let role = match user.checked_role()? {
+    let role = match user.parse_role()? {
         message::Role::Read => Role::Read,
         message::Role::Write => Role::Write,
         message::Role::Admin => Role::Admin,
@@ -411,7 +411,7 @@ pub(crate) fn issue_client_certificate(
     let (certificate, expires) = authority.issue_certificate(&identity, &[], &key, expires)?;
     let files = vec!["ca.pem", "client.pem", "client.key"];
     create_key_dir(out, &files)?;
-    write_new_file(&out.join("ca.pem"), &authority.trusted_pem(), 0o644)?;
+    write_new_file(&out.join("ca.pem"), &authority.trusted_ca_pem(), 0o644)?;
     write_new_file(&out.join("client.pem"), &certificate, 0o644)?;
     write_new_file(&out.join("client.key"), &key.serialize_pem(), 0o600)?;
     Ok(IssuedFiles { files, expires })
@@ -431,7 +431,7 @@ pub(super) fn renew_certificates(
         authority.signer.pem = certificate;
         replace_file(
             &ca.join("ca.pem"),
-            authority.trusted_pem().as_bytes(),
+            authority.trusted_ca_pem().as_bytes(),
             0o644,
         )?;
         print_note(
@@ -447,7 +447,7 @@ pub(super) fn renew_certificates(
             authority.issue_certificate(&cert.identity, &cert.hosts, &cert.key, expires)?;
         replace_file(
             &dir.join("ca.pem"),
-            authority.trusted_pem().as_bytes(),
+            authority.trusted_ca_pem().as_bytes(),
             0o644,
         )?;
         replace_file(&dir.join(cert.file), certificate.as_bytes(), 0o644)?;
@@ -483,13 +483,13 @@ fn subject_alt_names(certificate: &X509Certificate<'_>) -> Vec<String> {
 /// Creates a bearer token that expires at `expires` (Unix seconds), or never.
 pub(crate) fn issue_token(
     ca: &Path,
-    user: &UserArgs,
+    user: &CredentialUserArgs,
     expires: Option<u64>,
 ) -> Result<Token, Failure> {
-    check_name(user.user_name())?;
+    check_identity_name(user.user_name())?;
     let claims = Claims {
         name: user.user_name(),
-        role: user.checked_role()?,
+        role: user.parse_role()?,
         scoped: user.scoped,
         expires,
     };
@@ -502,7 +502,7 @@ pub(crate) fn issue_token(
 }
 
 fn validated_identity(cluster: u128, role: Role, name: &str) -> Result<Identity, Failure> {
-    check_name(name)?;
+    check_identity_name(name)?;
     Ok(Identity {
         cluster,
         role,
@@ -511,7 +511,7 @@ fn validated_identity(cluster: u128, role: Role, name: &str) -> Result<Identity,
     })
 }
 
-pub(super) fn check_name(name: &str) -> Result<(), Failure> {
+pub(super) fn check_identity_name(name: &str) -> Result<(), Failure> {
     let good = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'_' | b'-');
     if name.is_empty() || name.len() > quorate_ring::NAME_BYTES_MAX || !name.bytes().all(good) {
         return Err(Failure::usage(format!(

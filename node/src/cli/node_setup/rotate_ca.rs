@@ -32,7 +32,7 @@ use crate::cli::{
     terminal::output::{OutputFormat, print_note},
 };
 
-const NEXT_KEY_FILE: &str = "next.key";
+const NEXT_CA_KEY_FILE: &str = "next.key";
 const DISTRIBUTE_ADVICE: &str = "copy the files to all nodes and clients, send SIGHUP to the nodes, restart \
     the clients, check that `quorate cluster status` shows all nodes up and reports no missed \
     node";
@@ -108,7 +108,7 @@ impl RotateCommand {
 
 impl RotationArgs {
     fn create_and_trust_new_ca(&self, authority: &CertificateAuthority) -> Result<(), Failure> {
-        let next = self.ca.join(NEXT_KEY_FILE);
+        let next = self.ca.join(NEXT_CA_KEY_FILE);
         match (&authority.other_anchor, next.exists()) {
             (Some(_), true) => return Ok(()),
             (Some(_), false) => {
@@ -142,11 +142,11 @@ impl RotationArgs {
             self.check_signed_by_current_ca(authority)?;
             return Err(missing_step_error("there is no new CA", "trust"));
         }
-        let next = self.ca.join(NEXT_KEY_FILE);
+        let next = self.ca.join(NEXT_CA_KEY_FILE);
         if !next.exists() {
             return Ok(());
         }
-        let key = pki::read_key(&next)?;
+        let key = pki::read_private_key(&next)?;
         for dir in &self.dirs {
             if !TrustAnchor::read_ca_bundle(&dir.join("ca.pem"))?
                 .iter()
@@ -180,7 +180,7 @@ impl RotationArgs {
     }
 
     fn retire_old_ca(&self, authority: &CertificateAuthority) -> Result<(), Failure> {
-        if self.ca.join(NEXT_KEY_FILE).exists() {
+        if self.ca.join(NEXT_CA_KEY_FILE).exists() {
             return Err(missing_step_error(
                 "the old CA still signs certificates",
                 "sign",
@@ -188,7 +188,7 @@ impl RotationArgs {
         }
         self.check_signed_by_current_ca(authority)?;
         if let [first, _old, new] = cluster_key_lines(authority)[..] {
-            write_secrets(&self.ca, &[first, new])?;
+            write_cluster_key_file(&self.ca, &[first, new])?;
         }
         Ok(replace_file(
             &self.ca.join("ca.pem"),
@@ -210,7 +210,7 @@ fn cluster_key_lines(authority: &CertificateAuthority) -> Vec<&str> {
     authority.secret.split_whitespace().collect()
 }
 
-fn write_secrets(ca: &Path, lines: &[&str]) -> Result<(), Failure> {
+fn write_cluster_key_file(ca: &Path, lines: &[&str]) -> Result<(), Failure> {
     let text = lines.join("\n") + "\n";
     Ok(replace_file(
         &ca.join("cluster.key"),
@@ -234,5 +234,5 @@ fn rotate_token_key(ca: &Path, authority: &CertificateAuthority) -> Result<(), F
     )?;
     let public = hex(&signing.public_key());
     lines.push(&public);
-    write_secrets(ca, &lines)
+    write_cluster_key_file(ca, &lines)
 }

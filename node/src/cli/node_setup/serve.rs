@@ -94,7 +94,7 @@ impl ServeArgs {
         match quorate_server::serve(&config, verbose) {
             Ok(quorate_server::ExitReason::Graceful | quorate_server::ExitReason::Forced) => Ok(0),
             Err(error) if error.needs_restart() => {
-                let message = format!("{error} (restarting failed: {})", restart());
+                let message = format!("{error} (restarting failed: {})", re_exec_process());
                 Err(Failure::new(ErrorCode::Internal, message))
             }
             Err(error) if error.exit_code() == 2 => Err(Failure::usage(error.to_string())),
@@ -104,7 +104,7 @@ impl ServeArgs {
 }
 
 /// Replaces this process with a new run of the same command. Returns only if that fails.
-fn restart() -> io::Error {
+fn re_exec_process() -> io::Error {
     let mut args = env::args_os();
     match env::current_exe() {
         Ok(program) => Command::new(program)

@@ -11,8 +11,8 @@ use serde_json::json;
 use super::{
     kubernetes_secret::SecretArgs,
     pki::{
-        UserArgs, create_ca, issue_client_certificate, issue_node_certificate, issue_token,
-        renew_certificates,
+        CredentialUserArgs, create_ca, issue_client_certificate, issue_node_certificate,
+        issue_token, renew_certificates,
     },
     rotate_ca::RotateCommand,
 };
@@ -66,7 +66,7 @@ pub(crate) enum TlsCommand {
         #[arg(long)]
         ca: PathBuf,
         #[command(flatten)]
-        user: UserArgs,
+        user: CredentialUserArgs,
         /// Directory to write to.
         #[arg(long)]
         out: PathBuf,
@@ -107,7 +107,7 @@ pub(crate) enum TlsCommand {
         #[arg(long)]
         ca: PathBuf,
         #[command(flatten)]
-        user: UserArgs,
+        user: CredentialUserArgs,
         /// How long the token is valid, for example 30d; no expiry if not given.
         #[arg(long, value_parser = parse_duration)]
         expires: Option<Duration>,

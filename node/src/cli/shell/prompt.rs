@@ -18,7 +18,7 @@ use crate::cli::files::state_dir;
 
 /// What Ctrl-C does at the prompt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum OnCtrlC {
+pub(crate) enum CtrlCAction {
     /// Clears the line.
     ClearLine,
     /// Ends the input.
@@ -27,15 +27,19 @@ pub(crate) enum OnCtrlC {
 
 /// The lines of stdin.
 #[derive(Debug)]
-pub(crate) struct Prompt {
+pub(crate) struct PromptLineReader {
     line_requests: SyncSender<()>,
     lines: mpsc::Receiver<Vec<u8>>,
     is_line_pending: bool,
     terminal: bool,
 }
 
-impl Prompt {
-    pub(crate) fn start(text: &'static str, interrupt: OnCtrlC, completer: LineCompleter) -> Self {
+impl PromptLineReader {
+    pub(crate) fn start_reading_stdin(
+        text: &'static str,
+        interrupt: CtrlCAction,
+        completer: LineCompleter,
+    ) -> Self {
         let terminal = std::io::stdin().is_terminal();
         let (line_requests, requests) = sync_channel(1);
         let (sender, lines) = mpsc::channel(1);
@@ -87,7 +91,7 @@ fn read_plain_lines(requests: &Receiver<()>, sender: &mpsc::Sender<Vec<u8>>) {
 
 fn read_with_editor(
     text: &str,
-    interrupt: OnCtrlC,
+    interrupt: CtrlCAction,
     completer: LineCompleter,
     requests: &Receiver<()>,
     sender: &mpsc::Sender<Vec<u8>>,
@@ -107,7 +111,7 @@ fn read_with_editor(
     while requests.recv().is_ok() {
         let line = match editor.readline(text) {
             Ok(line) => line,
-            Err(ReadlineError::Interrupted) if interrupt == OnCtrlC::ClearLine => String::new(),
+            Err(ReadlineError::Interrupted) if interrupt == CtrlCAction::ClearLine => String::new(),
             Err(_) => return,
         };
         if !line.trim().is_empty() {

@@ -27,7 +27,7 @@ pub(crate) struct LineCompleter {
 }
 
 /// The parsed part of the line before the word that is being completed.
-struct ParsedPrefix<'g> {
+struct ParsedLinePrefix<'g> {
     command: &'g Grammar,
     /// The number of positional arguments already given.
     positionals: usize,
@@ -35,7 +35,7 @@ struct ParsedPrefix<'g> {
     option: Option<&'g Arg>,
 }
 
-impl<'g> ParsedPrefix<'g> {
+impl<'g> ParsedLinePrefix<'g> {
     /// Returns the positional argument that the next word would fill; `None` if that word is an
     /// option's value.
     fn next_positional(&self) -> Option<&'g Arg> {
@@ -97,14 +97,14 @@ impl LineCompleter {
         if let Some(argument) = parsed.next_positional()
             && !word.starts_with('-')
         {
-            found.extend(self.history_values(argument, history));
+            found.extend(self.argument_values_in_history(argument, history));
         }
         found.retain(|candidate| candidate.starts_with(word) && candidate != word);
         (start, found.into_iter().collect())
     }
 
     /// Returns the values that earlier lines have given for this argument, in any command.
-    fn history_values(&self, argument: &Arg, history: &[&str]) -> BTreeSet<String> {
+    fn argument_values_in_history(&self, argument: &Arg, history: &[&str]) -> BTreeSet<String> {
         let mut used = BTreeSet::new();
         if argument.get_id() == "bucket" {
             used.insert("default".to_owned());
@@ -124,8 +124,8 @@ impl LineCompleter {
         used
     }
 
-    fn parse_prefix(&self, before: &[&str]) -> ParsedPrefix<'_> {
-        let mut parsed = ParsedPrefix {
+    fn parse_prefix(&self, before: &[&str]) -> ParsedLinePrefix<'_> {
+        let mut parsed = ParsedLinePrefix {
             command: &self.grammar,
             positionals: 0,
             option: None,

@@ -15,7 +15,7 @@ use crate::cli::failure::Failure;
 
 /// The encoding of key and value on the command line.
 #[derive(Debug, Default, clap::Args)]
-pub(crate) struct Encoding {
+pub(crate) struct ArgumentEncoding {
     /// Key, sort key and value are written in hex.
     #[arg(long, conflicts_with = "base64")]
     hex: bool,
@@ -26,15 +26,15 @@ pub(crate) struct Encoding {
 
 /// Where a value comes from.
 #[derive(Debug, Default, clap::Args)]
-pub(crate) struct ValueInput {
+pub(crate) struct ValueSourceArgs {
     #[command(flatten)]
-    pub(crate) encoding: Encoding,
+    pub(crate) encoding: ArgumentEncoding,
     /// Read the value from a file, `-` for stdin.
     #[arg(long)]
     file: Option<PathBuf>,
 }
 
-impl Encoding {
+impl ArgumentEncoding {
     /// Decodes an argument. The bytes need not be UTF-8.
     pub(crate) fn decode_argument(&self, text: &OsStr) -> Result<Vec<u8>, Failure> {
         if self.hex {
@@ -53,7 +53,7 @@ impl Encoding {
     }
 }
 
-impl ValueInput {
+impl ValueSourceArgs {
     /// Whether the value is read from stdin.
     pub(crate) fn reads_stdin(&self, text: Option<&OsStr>) -> bool {
         let file = self.file.as_ref().map(|path| path.as_os_str());

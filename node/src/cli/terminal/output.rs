@@ -35,12 +35,12 @@ pub(crate) fn usage_failure_from_clap(error: &clap::Error) -> Failure {
 #[derive(Debug)]
 pub(crate) struct Out {
     format: OutputFormat,
-    sink: Sink,
+    sink: OutputSink,
 }
 
 #[derive(Debug)]
-enum Sink {
-    Stdout(BufWriter<Stdout>),
+enum OutputSink {
+    Stdout(BufWriter<ExitOnBrokenPipeStdout>),
     Captured(Box<RawValue>),
     CapturedItems(Vec<Box<RawValue>>),
 }
@@ -48,7 +48,7 @@ enum Sink {
 impl Out {
     /// Prints results to stdout.
     pub(crate) fn stdout(format: OutputFormat) -> Self {
-        let sink = Sink::Stdout(BufWriter::new(Stdout));
+        let sink = OutputSink::Stdout(BufWriter::new(ExitOnBrokenPipeStdout));
         Self { format, sink }
     }
 
@@ -56,7 +56,7 @@ impl Out {
     pub(crate) fn capturing() -> Self {
         Self {
             format: OutputFormat::Json,
-            sink: Sink::Captured(view::json_text(json!({}))),
+            sink: OutputSink::Captured(view::json_text(json!({}))),
         }
     }
 
@@ -67,15 +67,15 @@ impl Out {
     /// Returns whether the output is captured for a program that drives `quorate shell`, which expects
     /// exactly one result per command.
     pub(crate) const fn is_captured(&self) -> bool {
-        !matches!(self.sink, Sink::Stdout(_))
+        !matches!(self.sink, OutputSink::Stdout(_))
     }
 
     /// Returns the captured result. A stream becomes an object with the array `items`.
     pub(crate) fn into_captured(self) -> Box<RawValue> {
         match self.sink {
-            Sink::Captured(value) => value,
-            Sink::CapturedItems(items) => view::json_text(BTreeMap::from([("items", items)])),
-            Sink::Stdout(_) => view::json_text(json!({})),
+            OutputSink::Captured(value) => value,
+            OutputSink::CapturedItems(items) => view::json_text(BTreeMap::from([("items", items)])),
+            OutputSink::Stdout(_) => view::json_text(json!({})),
         }
     }
 
@@ -86,11 +86,13 @@ impl Out {
         lines: impl FnOnce() -> Vec<String>,
     ) -> Result<(), Failure> {
         match (&mut self.sink, self.format) {
-            (Sink::Captured(_) | Sink::CapturedItems(_), _) => {
-                self.sink = Sink::Captured(view::json_text(view));
+            (OutputSink::Captured(_) | OutputSink::CapturedItems(_), _) => {
+                self.sink = OutputSink::Captured(view::json_text(view));
             }
-            (Sink::Stdout(out), OutputFormat::Json) => writeln!(out, "{}", view::json_text(view))?,
-            (Sink::Stdout(out), OutputFormat::Table) => {
+            (OutputSink::Stdout(out), OutputFormat::Json) => {
+                writeln!(out, "{}", view::json_text(view))?
+            }
+            (OutputSink::Stdout(out), OutputFormat::Table) => {
                 for text in lines() {
                     writeln!(out, "{text}")?;
                 }
@@ -102,7 +104,7 @@ impl Out {
     /// Starts a stream of items, which may be empty.
     pub(crate) fn begin_item_stream(&mut self) {
         if self.is_captured() {
-            self.sink = Sink::CapturedItems(Vec::new());
+            self.sink = OutputSink::CapturedItems(Vec::new());
         }
     }
 
@@ -113,12 +115,12 @@ impl Out {
         text: impl FnOnce() -> String,
     ) -> Result<(), Failure> {
         match (&mut self.sink, self.format) {
-            (Sink::CapturedItems(items), _) => items.push(view::json_text(view())),
-            (Sink::Captured(_), _) => {}
-            (Sink::Stdout(out), OutputFormat::Json) => {
+            (OutputSink::CapturedItems(items), _) => items.push(view::json_text(view())),
+            (OutputSink::Captured(_), _) => {}
+            (OutputSink::Stdout(out), OutputFormat::Json) => {
                 writeln!(out, "{}", view::json_text(view()))?;
             }
-            (Sink::Stdout(out), OutputFormat::Table) => writeln!(out, "{}", text())?,
+            (OutputSink::Stdout(out), OutputFormat::Table) => writeln!(out, "{}", text())?,
         }
         Ok(())
     }
@@ -129,7 +131,7 @@ impl Out {
         bytes: &[u8],
         view: impl FnOnce() -> V,
     ) -> Result<(), Failure> {
-        if let Sink::Stdout(out) = &mut self.sink {
+        if let OutputSink::Stdout(out) = &mut self.sink {
             out.write_all(bytes)?;
             out.write_all(b"\n")?;
             return Ok(());
@@ -140,16 +142,16 @@ impl Out {
     /// Writes bytes to the command's output unchanged.
     pub(crate) fn write_bytes(&mut self, bytes: &[u8]) -> Result<(), Failure> {
         match &mut self.sink {
-            Sink::Captured(_) | Sink::CapturedItems(_) => {
-                self.sink = Sink::Captured(view::json_text(ValueView::new(bytes)));
+            OutputSink::Captured(_) | OutputSink::CapturedItems(_) => {
+                self.sink = OutputSink::Captured(view::json_text(ValueView::new(bytes)));
             }
-            Sink::Stdout(out) => out.write_all(bytes)?,
+            OutputSink::Stdout(out) => out.write_all(bytes)?,
         }
         self.flush()
     }
 
     pub(crate) fn flush(&mut self) -> Result<(), Failure> {
-        if let Sink::Stdout(out) = &mut self.sink {
+        if let OutputSink::Stdout(out) = &mut self.sink {
             out.flush()?;
         }
         Ok(())
@@ -158,9 +160,9 @@ impl Out {
 
 /// The standard output. A write to it ends the program if the reader has closed the pipe.
 #[derive(Debug)]
-pub(crate) struct Stdout;
+pub(crate) struct ExitOnBrokenPipeStdout;
 
-impl Write for Stdout {
+impl Write for ExitOnBrokenPipeStdout {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         io::stdout().write(bytes).inspect_err(exit_if_pipe_closed)
     }
@@ -195,7 +197,7 @@ pub(crate) fn print_failure(failure: &Failure, format: OutputFormat) -> u8 {
 
 /// Writes one line to stdout.
 pub(crate) fn print_line(text: &str) -> Result<(), Failure> {
-    let mut out = Stdout;
+    let mut out = ExitOnBrokenPipeStdout;
     writeln!(out, "{text}")?;
     Ok(out.flush()?)
 }

@@ -178,7 +178,7 @@ pub(crate) fn is_program_name(word: &OsString) -> bool {
 }
 
 /// Describes each conflicting field of a document, with the concurrent values that did not win.
-pub(crate) fn show_conflicts(version: &Version) -> impl Iterator<Item = String> {
+pub(crate) fn format_field_conflicts(version: &Version) -> impl Iterator<Item = String> {
     let omitted = version.omitted_conflicts;
     let more =
         (omitted > 0).then(|| format!("conflicts in {omitted} more fields; use get to list them"));

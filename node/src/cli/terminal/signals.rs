@@ -46,7 +46,7 @@ impl Signals {
     }
 
     /// Waits for a signal, and returns its number. Cancel-safe.
-    pub(crate) async fn next(&mut self) -> i32 {
+    pub(crate) async fn wait_for_signal(&mut self) -> i32 {
         poll_fn(|context| {
             for (number, signal) in &mut self.0 {
                 if signal.poll_recv(context).is_ready() {
@@ -60,6 +60,6 @@ impl Signals {
 }
 
 /// Returns the exit code by which shells report that this signal has ended a process.
-pub(crate) fn exit_code(signal: i32) -> u8 {
+pub(crate) fn exit_code_for_signal(signal: i32) -> u8 {
     u8::try_from(128 + signal).unwrap_or(u8::MAX)
 }

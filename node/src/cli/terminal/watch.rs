@@ -13,7 +13,7 @@ use quorate_server::view::text_formats::format_progress;
 use quorate_wire::{ErrorCode, JobProgress};
 use serde_json::Value;
 
-use super::output::{Out, OutputFormat, Stdout, print_note};
+use super::output::{ExitOnBrokenPipeStdout, Out, OutputFormat, print_note};
 use crate::cli::failure::Failure;
 
 /// The interval between queries.
@@ -29,7 +29,7 @@ pub(crate) struct RenderedOutput {
 }
 
 /// Repeats the query `poll` until the program is ended.
-pub(crate) async fn watch(
+pub(crate) async fn poll_and_redraw(
     out: &mut Out,
     mut poll: impl AsyncFnMut() -> Result<RenderedOutput, Failure>,
 ) -> Result<(), Failure> {
@@ -119,7 +119,7 @@ impl RedrawingScreen {
             text.push_str("\x1b[J");
         }
         self.drawn = true;
-        Stdout.write_all(text.as_bytes())?;
-        Ok(Stdout.flush()?)
+        ExitOnBrokenPipeStdout.write_all(text.as_bytes())?;
+        Ok(ExitOnBrokenPipeStdout.flush()?)
     }
 }

@@ -10,7 +10,7 @@ use std::{
     thread,
 };
 
-pub(crate) const DISK_BYTES: usize = 64 << 20;
+pub(crate) const SMALL_TMPFS_BYTES: usize = 64 << 20;
 
 /// Returns the arguments that make the test program run only the current test.
 pub(super) fn current_test_args() -> [String; 3] {
@@ -25,7 +25,7 @@ pub(crate) fn rerun_on_small_disk() -> Option<PathBuf> {
     }
     let disk = tempfile::tempdir().unwrap();
     let script = format!(
-        "mount -t tmpfs -o size={DISK_BYTES},nr_inodes=500 tmpfs \"$TMPDIR\" && exec \"$0\" \"$@\""
+        "mount -t tmpfs -o size={SMALL_TMPFS_BYTES},nr_inodes=500 tmpfs \"$TMPDIR\" && exec \"$0\" \"$@\""
     );
     let output = Command::new("unshare")
         .args(["-rm", "sh", "-c", &script])

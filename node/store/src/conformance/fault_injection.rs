@@ -8,21 +8,21 @@ use std::{
 
 use bytes::Bytes;
 use quorate_core::storage::{
-    Table, Unreadable,
+    Table, UnreadableError,
     lost_range::Gap,
-    scan::{bucket_of, token_of},
+    scan::{bucket_of_store_key, token_of_store_key},
 };
 use rand_pcg::Pcg64Mcg;
 use tempfile::TempDir;
 
-use super::support::{BlockKind, LsmLevel, find_bytes};
+use super::support::{LsmLevel, SstableBlockKind, find_bytes};
 use crate::{
     DiskEngine, DiskOptions, Engine, EngineKind, MemoryEngine, ScanBounds, StoreScanPage,
-    free_bytes, memory::ValueCorruption,
+    free_bytes, memory::ValueCorruptionKind,
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum DiskResource {
+pub(super) enum ExhaustedDiskResource {
     Bytes,
     Inodes,
 }
@@ -79,14 +79,18 @@ impl FaultyStore {
             && engine.commit(&[], crate::SyncMode::Now).is_ok()
             && let Some(key) = corrupt.take()
         {
-            engine.lose_block(Gap {
-                bucket: Some(bucket_of(&key)),
-                ..Gap::new(token_of(&key), token_of(&key))
+            engine.simulate_lost_token_range(Gap {
+                bucket: Some(bucket_of_store_key(&key)),
+                ..Gap::new(token_of_store_key(&key), token_of_store_key(&key))
             });
         }
     }
 
-    pub(super) fn get(&mut self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Unreadable> {
+    pub(super) fn get(
+        &mut self,
+        table: Table,
+        key: &[u8],
+    ) -> Result<Option<Bytes>, UnreadableError> {
         self.repair_if_simulated();
         match self.disk_engine() {
             Some(engine) => engine.reader().get(table, key),
@@ -98,7 +102,7 @@ impl FaultyStore {
         &mut self,
         table: Table,
         bounds: &ScanBounds,
-    ) -> Result<StoreScanPage, Unreadable> {
+    ) -> Result<StoreScanPage, UnreadableError> {
         self.repair_if_simulated();
         match self.disk_engine() {
             Some(engine) => engine.reader().scan(table, bounds),
@@ -165,15 +169,20 @@ impl FaultyStore {
     }
 
     /// Stops the store, and flips a bit in the data, index or filter block for this incompressible value.
-    pub(super) fn corrupt(&mut self, key: &Bytes, value: &[u8], block: BlockKind) {
+    pub(super) fn corrupt_sstable_block(
+        &mut self,
+        key: &Bytes,
+        value: &[u8],
+        block: SstableBlockKind,
+    ) {
         self.stop();
         if let Self::Simulated(engine, corrupt) = self {
-            if block != BlockKind::Filter {
+            if block != SstableBlockKind::Filter {
                 assert!(engine.corrupt_key(
                     &mut Pcg64Mcg::new(1),
                     Table::Objects,
                     key,
-                    ValueCorruption::Unreadable
+                    ValueCorruptionKind::Unreadable
                 ));
                 *corrupt = Some(key.clone());
             }
@@ -197,10 +206,10 @@ impl FaultyStore {
                 continue;
             };
             let at = match block {
-                BlockKind::Data => data,
+                SstableBlockKind::Data => data,
                 #[cfg(feature = "rocksdb")]
                 _ if is_rocks(&path) => crate::rocks::tests::block_offset(&bytes, block),
-                BlockKind::Index | BlockKind::Filter => {
+                SstableBlockKind::Index | SstableBlockKind::Filter => {
                     crate::fjall::maintenance_tests::block_offset(&path, block)
                 }
             };
@@ -212,14 +221,14 @@ impl FaultyStore {
     }
 
     /// Fills the small test disk until only `left` bytes or inodes are free.
-    pub(super) fn fill_disk(&mut self, resource: DiskResource, left: u64) {
+    pub(super) fn fill_disk(&mut self, resource: ExhaustedDiskResource, left: u64) {
         if let Self::Simulated(engine, _) = self {
             return engine.set_disk_full(left == 0);
         }
         let ballast = env::temp_dir().join("ballast");
         fs::create_dir(&ballast).unwrap();
         let file = |number: u64| ballast.join(number.to_string());
-        if resource == DiskResource::Bytes {
+        if resource == ExhaustedDiskResource::Bytes {
             let bytes = usize::try_from(free_bytes(&ballast).unwrap() - left).unwrap();
             // The store may have taken some of the space meanwhile.
             fs::write(file(0), vec![0; bytes]).ok();

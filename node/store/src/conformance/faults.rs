@@ -15,9 +15,9 @@ use std::{
 
 use bytes::Bytes;
 use quorate_core::{
-    model::key::successor,
+    model::key::next_store_key,
     storage::{
-        BucketId, MERKLE_VALID_MARKER_KEY, RecordKey, Table, Unreadable, Write,
+        BucketId, MERKLE_VALID_MARKER_KEY, RecordKey, Table, UnreadableError, Write,
         stale_record_quarantine::{self, QuarantineKey},
     },
 };
@@ -26,8 +26,8 @@ use rand_pcg::Pcg64Mcg;
 
 use super::{
     child_process::{current_test_args, rerun_on_small_disk},
-    fault_injection::{DiskResource, FaultyStore, options},
-    support::{BlockKind, LsmLevel, compact, wait_until},
+    fault_injection::{ExhaustedDiskResource, FaultyStore, options},
+    support::{LsmLevel, SstableBlockKind, compact, wait_until},
 };
 use crate::{CommitError, DiskEngine, EngineKind, OpenError, ScanBounds, SyncMode};
 
@@ -82,9 +82,13 @@ impl FaultFixture {
         case
     }
 
-    fn with_corrupt_block(kind: Option<EngineKind>, level: LsmLevel, block: BlockKind) -> Self {
+    fn with_corrupt_block(
+        kind: Option<EngineKind>,
+        level: LsmLevel,
+        block: SstableBlockKind,
+    ) -> Self {
         let mut case = Self::new(kind, level);
-        case.store.corrupt(
+        case.store.corrupt_sstable_block(
             &key(CORRUPT_KEY),
             &incompressible_value(CORRUPT_KEY, 2),
             block,
@@ -119,12 +123,12 @@ impl FaultFixture {
         unreadable
     }
 
-    fn scan(&mut self, table: Table) -> Result<Vec<(Bytes, Bytes)>, Unreadable> {
+    fn scan(&mut self, table: Table) -> Result<Vec<(Bytes, Bytes)>, UnreadableError> {
         let mut items: Vec<(Bytes, Bytes)> = Vec::new();
         loop {
             let start = items
                 .last()
-                .map(|(key, _)| successor(key))
+                .map(|(key, _)| next_store_key(key))
                 .unwrap_or_default();
             let page = self.store.scan(
                 table,
@@ -216,7 +220,7 @@ const LEVELS: [LsmLevel; 3] = [LsmLevel::First, LsmLevel::Middle, LsmLevel::Last
 
 fn corrupt_data_block_becomes_gap_and_keeps_newer_writes(kind: Option<EngineKind>) {
     for level in LEVELS {
-        let mut case = FaultFixture::with_corrupt_block(kind, level, BlockKind::Data);
+        let mut case = FaultFixture::with_corrupt_block(kind, level, SstableBlockKind::Data);
         let neighbours = [CORRUPT_KEY - 1, CORRUPT_KEY + 2];
         case.commit_changes(
             neighbours
@@ -235,8 +239,8 @@ fn corrupt_data_block_becomes_gap_and_keeps_newer_writes(kind: Option<EngineKind
 
 fn corrupt_index_block_loses_values_only_within_gaps(kind: Option<EngineKind>) {
     for level in LEVELS {
-        let lost =
-            FaultFixture::with_corrupt_block(kind, level, BlockKind::Index).check_gaps_and_refill();
+        let lost = FaultFixture::with_corrupt_block(kind, level, SstableBlockKind::Index)
+            .check_gaps_and_refill();
         assert!(
             lost.len() < if level == LsmLevel::First { 330 } else { 100 },
             "{level:?}: {lost:?}"
@@ -246,7 +250,7 @@ fn corrupt_index_block_loses_values_only_within_gaps(kind: Option<EngineKind>) {
 
 fn corrupt_filter_block_loses_nothing(kind: Option<EngineKind>) {
     for level in LEVELS {
-        let mut case = FaultFixture::with_corrupt_block(kind, level, BlockKind::Filter);
+        let mut case = FaultFixture::with_corrupt_block(kind, level, SstableBlockKind::Filter);
         assert_eq!(
             (
                 case.verify_and_list_unreadable(),
@@ -263,7 +267,7 @@ fn full_disk_rejects_commits_serves_reads_and_recovers(kind: Option<EngineKind>)
     let Some(_) = rerun_on_small_disk() else {
         return;
     };
-    for resource in [DiskResource::Bytes, DiskResource::Inodes] {
+    for resource in [ExhaustedDiskResource::Bytes, ExhaustedDiskResource::Inodes] {
         let mut case = FaultFixture::new(kind, LsmLevel::First);
         case.store.fill_disk(resource, 0);
         let mut versions = 3..;
@@ -293,8 +297,12 @@ fn full_disk_during_repair_causes_no_further_loss(kind: Option<EngineKind>) {
     let Some(_) = rerun_on_small_disk() else {
         return;
     };
-    for (resource, step) in [(DiskResource::Bytes, 128 << 10), (DiskResource::Inodes, 1)] {
-        let mut case = FaultFixture::with_corrupt_block(kind, LsmLevel::First, BlockKind::Data);
+    for (resource, step) in [
+        (ExhaustedDiskResource::Bytes, 128 << 10),
+        (ExhaustedDiskResource::Inodes, 1),
+    ] {
+        let mut case =
+            FaultFixture::with_corrupt_block(kind, LsmLevel::First, SstableBlockKind::Data);
         for left in (0..).step_by(step) {
             case.store.fill_disk(resource, left);
             let is_repaired = case.scan(Table::Objects).is_ok();
@@ -329,8 +337,8 @@ fn repair_resumes_after_full_disk_is_freed(kind: Option<EngineKind>) {
     let Some(_) = rerun_on_small_disk() else {
         return;
     };
-    let mut case = FaultFixture::with_corrupt_block(kind, LsmLevel::Last, BlockKind::Data);
-    case.store.fill_disk(DiskResource::Bytes, 0);
+    let mut case = FaultFixture::with_corrupt_block(kind, LsmLevel::Last, SstableBlockKind::Data);
+    case.store.fill_disk(ExhaustedDiskResource::Bytes, 0);
     assert!(case.scan(Table::Objects).is_err());
     assert_eq!(case.store.lost_token_ranges(), []);
     case.store.free_disk();
@@ -342,12 +350,12 @@ fn repair_resumes_after_full_disk_is_freed(kind: Option<EngineKind>) {
 }
 
 fn repair_quarantines_possibly_superseded_records(kind: Option<EngineKind>) {
-    let mut case = FaultFixture::with_corrupt_block(kind, LsmLevel::First, BlockKind::Data);
+    let mut case = FaultFixture::with_corrupt_block(kind, LsmLevel::First, SstableBlockKind::Data);
     let lost = case.check_gaps_and_refill();
     let parse = |(key, value)| {
         Some((
             QuarantineKey::parse(&key)?.key.store_key(),
-            stale_record_quarantine::decode_value(&value)?.1,
+            stale_record_quarantine::decode_reason_and_record(&value)?.1,
         ))
     };
     let quarantined: BTreeMap<_, _> = case
@@ -369,10 +377,10 @@ fn multiple_corrupt_blocks_lose_only_their_ranges(kind: Option<EngineKind>) {
     // Key 0 shares a block with the commit number. The last victim is in a level below another corrupt block.
     let victims = [(0, 2), (150, 2), (CORRUPT_KEY, 2), (CORRUPT_KEY + 2, 1)];
     for (number, version) in victims {
-        case.store.corrupt(
+        case.store.corrupt_sstable_block(
             &key(number),
             &incompressible_value(number, version),
-            BlockKind::Data,
+            SstableBlockKind::Data,
         );
     }
     case.store.restart();
@@ -390,22 +398,22 @@ fn multiple_corrupt_blocks_lose_only_their_ranges(kind: Option<EngineKind>) {
 
 fn corrupt_index_below_corrupt_block_resurrects_no_value(kind: Option<EngineKind>) {
     let mut case = FaultFixture::new(kind, LsmLevel::First);
-    case.store.corrupt(
+    case.store.corrupt_sstable_block(
         &key(CORRUPT_KEY),
         &incompressible_value(CORRUPT_KEY, 2),
-        BlockKind::Data,
+        SstableBlockKind::Data,
     );
-    case.store.corrupt(
+    case.store.corrupt_sstable_block(
         &key(CORRUPT_KEY),
         &incompressible_value(CORRUPT_KEY, 1),
-        BlockKind::Index,
+        SstableBlockKind::Index,
     );
     case.store.restart();
     assert!(case.check_gaps_and_refill().contains(&CORRUPT_KEY));
 }
 
 fn compaction_repairs_unread_corrupt_block(kind: Option<EngineKind>) {
-    let mut case = FaultFixture::with_corrupt_block(kind, LsmLevel::First, BlockKind::Data);
+    let mut case = FaultFixture::with_corrupt_block(kind, LsmLevel::First, SstableBlockKind::Data);
     assert_eq!(case.store.disk_engine().and_then(compact), None);
     assert_ne!(case.store.lost_token_ranges(), []);
     case.check_loss_of_one_block();
@@ -422,10 +430,10 @@ fn node_metadata_is_restored_only_from_current_copy(kind: Option<EngineKind>) {
     };
     case.store.engine().commit(&[other], SyncMode::Now).unwrap();
     case.store.flush_to_level(LsmLevel::First);
-    case.store.corrupt(
+    case.store.corrupt_sstable_block(
         &META_KEY,
         &incompressible_value(KEY_COUNT, 2),
-        BlockKind::Data,
+        SstableBlockKind::Data,
     );
     let current = fs::read(&copy).unwrap();
 
@@ -439,18 +447,18 @@ fn node_metadata_is_restored_only_from_current_copy(kind: Option<EngineKind>) {
 
 fn node_metadata_survives_corruption_in_multiple_files(kind: Option<EngineKind>) {
     let mut case = FaultFixture::new(kind, LsmLevel::First);
-    case.store.corrupt(
+    case.store.corrupt_sstable_block(
         &META_KEY,
         &incompressible_value(KEY_COUNT, 1),
-        BlockKind::Data,
+        SstableBlockKind::Data,
     );
-    case.store.corrupt(
+    case.store.corrupt_sstable_block(
         &key(KEY_COUNT - 18),
         &incompressible_value(KEY_COUNT - 18, 2),
-        BlockKind::Data,
+        SstableBlockKind::Data,
     );
     case.store
-        .corrupt(&key(0), &incompressible_value(0, 2), BlockKind::Data);
+        .corrupt_sstable_block(&key(0), &incompressible_value(0, 2), SstableBlockKind::Data);
     case.store.restart();
     assert!(case.check_gaps_and_refill().len() <= 3 * KEYS_PER_BLOCK_MAX);
 }
@@ -472,8 +480,11 @@ fn lost_merkle_hashes_cannot_be_marked_valid(kind: Option<EngineKind>) {
         )
         .unwrap();
     case.store.flush_to_level(LsmLevel::First);
-    case.store
-        .corrupt(&key(50), &incompressible_value(50, 3), BlockKind::Data);
+    case.store.corrupt_sstable_block(
+        &key(50),
+        &incompressible_value(50, 3),
+        SstableBlockKind::Data,
+    );
     case.store.restart();
     assert!(case.scan(Table::Trees).is_err());
     wait_until("the block is repaired", || case.scan(Table::Trees).is_ok());
@@ -528,11 +539,11 @@ fn kill_during_repair_causes_no_further_loss(kind: Option<EngineKind>) {
             .unwrap_err();
         return;
     }
-    let mut case = FaultFixture::with_corrupt_block(kind, LsmLevel::First, BlockKind::Data);
-    case.store.corrupt(
+    let mut case = FaultFixture::with_corrupt_block(kind, LsmLevel::First, SstableBlockKind::Data);
+    case.store.corrupt_sstable_block(
         &META_KEY,
         &incompressible_value(KEY_COUNT, 2),
-        BlockKind::Data,
+        SstableBlockKind::Data,
     );
     let mut delay = Duration::from_millis(1);
     loop {

@@ -17,7 +17,7 @@ pub(crate) enum LsmLevel {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum BlockKind {
+pub(crate) enum SstableBlockKind {
     Data,
     Index,
     Filter,

@@ -20,7 +20,7 @@ const SECTOR_BYTES: usize = 4096;
 const SECTOR_READ_ATTEMPTS: usize = 20;
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// The number of retries if all of a file's sectors fail, which more likely indicates a disk outage.
-const WHOLE_FILE_ATTEMPTS: usize = 120;
+const RETRIES_IF_ALL_SECTORS_FAIL: usize = 120;
 
 pub(crate) fn is_eio(error: &io::Error) -> bool {
     Errno::from_io_error(error) == Some(Errno::IO)
@@ -57,11 +57,11 @@ impl BadSectors {
             probe.sync_all()
         };
         let attempts = if is_whole_file && offsets.len() > 1 {
-            WHOLE_FILE_ATTEMPTS
+            RETRIES_IF_ALL_SECTORS_FAIL
         } else {
             SECTOR_READ_ATTEMPTS
         };
-        if !keeps_failing(attempts, || read_fails_at(&handle, offsets[0]), check_disk)? {
+        if !fails_on_every_retry(attempts, || read_fails_at(&handle, offsets[0]), check_disk)? {
             return Ok(None);
         }
         let found = Self {
@@ -113,7 +113,7 @@ fn is_similar_file_readable(file: &Path) -> io::Result<bool> {
     }))
 }
 
-fn keeps_failing(
+fn fails_on_every_retry(
     attempts: usize,
     mut fails: impl FnMut() -> io::Result<bool>,
     check_disk: impl Fn() -> io::Result<()>,
@@ -137,8 +137,8 @@ mod tests {
             let mut left = 0..times;
             move || Ok(left.next().is_some())
         };
-        assert!(keeps_failing(5, failing(5), || Ok(())).unwrap());
-        assert!(!keeps_failing(5, failing(4), || Ok(())).unwrap());
-        assert!(keeps_failing(5, failing(5), || Err(Errno::IO.into())).is_err());
+        assert!(fails_on_every_retry(5, failing(5), || Ok(())).unwrap());
+        assert!(!fails_on_every_retry(5, failing(4), || Ok(())).unwrap());
+        assert!(fails_on_every_retry(5, failing(5), || Err(Errno::IO.into())).is_err());
     }
 }

@@ -23,14 +23,14 @@ use quorate_core::storage::{
     BucketId, MERKLE_VALID_MARKER_KEY, Table, Write,
     lost_range::Gap,
     record_chunks,
-    scan::token_of,
+    scan::token_of_store_key,
     stale_record_quarantine::{self, QUARANTINE_KEY_RANGE_END, QUARANTINE_PREFIX},
 };
 use quorate_wire::QuarantineReason;
 
 use super::{
-    engine_adapter::EngineView,
-    key_layout::{self, KeyRange, engine_key, engine_key_to_store_key, table_of},
+    engine_adapter::EngineReadView,
+    key_layout::{self, KeyRange, engine_key, engine_key_to_store_key, table_of_engine_key},
     maintenance::RepairError,
     writer::Writer,
 };
@@ -43,8 +43,12 @@ const PLACEHOLDER_LOST_RANGE: Gap = Gap {
 
 /// Returns the writes that invalidate an older row, which a corrupt block may have overwritten or deleted.
 /// `view` supplies the chunks of a record.
-pub(crate) fn invalidate_row(view: &dyn EngineView, full_key: &[u8], value: &Bytes) -> Vec<Write> {
-    let Some(table) = table_of(full_key) else {
+pub(crate) fn writes_invalidating_stale_row(
+    view: &dyn EngineReadView,
+    full_key: &[u8],
+    value: &Bytes,
+) -> Vec<Write> {
+    let Some(table) = table_of_engine_key(full_key) else {
         return Vec::new();
     };
     let key = Bytes::copy_from_slice(engine_key_to_store_key(full_key));
@@ -66,7 +70,7 @@ pub(crate) fn invalidate_row(view: &dyn EngineView, full_key: &[u8], value: &Byt
 }
 
 /// Returns the writes that move a record to the quarantine, or `None` if some of its chunks are gone.
-fn quarantine_record(view: &dyn EngineView, key: &Bytes, head: &Bytes) -> Option<Vec<Write>> {
+fn quarantine_record(view: &dyn EngineReadView, key: &Bytes, head: &Bytes) -> Option<Vec<Write>> {
     let mut record = head.to_vec();
     for chunk in record_chunks::chunk_keys(key, head) {
         record.extend(view.get(&engine_key(Table::Chunks, &chunk)).ok()??);
@@ -81,7 +85,7 @@ fn quarantine_record(view: &dyn EngineView, key: &Bytes, head: &Bytes) -> Option
     (!writes.is_empty()).then_some(writes)
 }
 
-/// Returns the writes that record the loss of these key ranges, to be applied after [`invalidate_row`]'s.
+/// Returns the writes that record the loss of these key ranges, to be applied after [`writes_invalidating_stale_row`]'s.
 /// `corrupt` reads the store with its corrupt blocks, and `surviving` returns only the rows that remain.
 ///
 /// # Errors
@@ -89,8 +93,8 @@ fn quarantine_record(view: &dyn EngineView, key: &Bytes, head: &Bytes) -> Option
 /// If the node's metadata is affected, and the writer has no copy of it.
 pub(crate) fn writes_recording_loss(
     writer: &Writer,
-    corrupt: &dyn EngineView,
-    surviving: &dyn EngineView,
+    corrupt: &dyn EngineReadView,
+    surviving: &dyn EngineReadView,
     lost: &[KeyRange],
 ) -> Result<Vec<Write>, RepairError> {
     let buckets = writer.known_buckets();
@@ -132,7 +136,7 @@ pub(crate) fn writes_recording_loss(
 
 /// Returns the gaps that cover the records whose chunks were in the range `lost`.
 fn lost_ranges_for_chunks(
-    surviving: &dyn EngineView,
+    surviving: &dyn EngineReadView,
     lost: &KeyRange,
     buckets: Option<&[BucketId]>,
 ) -> Vec<Gap> {
@@ -150,13 +154,13 @@ fn lost_ranges_for_chunks(
             ..tokens
         };
         let mut gap = None;
-        for entry in surviving.range(key_layout::record_range(bucket, tokens), false) {
+        for entry in surviving.range(key_layout::engine_range_for_tokens(bucket, tokens), false) {
             let Ok((key, head)) = entry else {
                 return Some(widest);
             };
             let key = engine_key_to_store_key(&key);
             if record_chunks::chunk_keys(key, &head).any(is_lost) {
-                let first = token_of(key);
+                let first = token_of_store_key(key);
                 gap.get_or_insert(Gap { first, ..widest }).last = first;
             }
         }
@@ -168,7 +172,7 @@ fn lost_ranges_for_chunks(
 /// Returns the writes that restore the rows of the `Meta` table in the range `lost`.
 fn restore_node_metadata(
     writer: &Writer,
-    corrupt: &dyn EngineView,
+    corrupt: &dyn EngineReadView,
     lost: &KeyRange,
 ) -> Result<Vec<Write>, RepairError> {
     let table = Table::Meta;

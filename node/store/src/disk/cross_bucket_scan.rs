@@ -11,10 +11,10 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use quorate_core::{
-    model::key::successor,
+    model::key::next_store_key,
     storage::{
         BucketId, RecordKey, ScanBounds, Table, Write,
-        scan::{bucket_of, token_of},
+        scan::{bucket_of_store_key, token_of_store_key},
     },
 };
 
@@ -22,32 +22,32 @@ use super::{engine_adapter::Entry, key_layout::engine_key_to_store_key};
 
 /// The buckets that may have records. The list is not stored, so it cannot differ from the records.
 #[derive(Debug, Default)]
-pub(crate) struct KnownBuckets {
+pub(crate) struct BucketsWithRecords {
     /// For each bucket, the number of the last commit that put a record. Zero if that was before startup.
     last_put: BTreeMap<BucketId, u64>,
     /// How many commits have begun. All but the last have ended.
     commits: u64,
     /// True once the buckets that existed at startup have been added.
     is_complete: bool,
-    pub(crate) density: Option<PageDensity>,
+    pub(crate) density: Option<KeyDensityEstimate>,
 }
 
 /// The record density of the last full page, used to predict where the next one ends. It affects only speed.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct PageDensity {
+pub(crate) struct KeyDensityEstimate {
     densest_bucket: BucketId,
     tokens_per_record: u64,
     tokens_per_byte: u64,
 }
 
-impl PageDensity {
+impl KeyDensityEstimate {
     /// Returns a store key within the bounds, a little beyond the likely end of the page.
     pub(crate) fn estimate_page_end_key(self, bounds: &ScanBounds) -> Option<Bytes> {
         let by_records = self
             .tokens_per_record
             .saturating_mul(bounds.items_max as u64);
         let tokens = by_records.min(self.tokens_per_byte.saturating_mul(bounds.bytes_max as u64));
-        let token = token_of(&bounds.start)
+        let token = token_of_store_key(&bounds.start)
             .checked_add(tokens)?
             .checked_add(tokens / 4 + 1)?;
         let end = RecordKey::token_lower_bound(token).store_key();
@@ -55,7 +55,7 @@ impl PageDensity {
     }
 }
 
-impl KnownBuckets {
+impl BucketsWithRecords {
     /// Adds the buckets of a commit, before any read can see it. Returns whether one of them is new.
     pub(crate) fn add_buckets_of_commit(&mut self, writes: &[Write]) -> bool {
         let count_before = self.last_put.len();
@@ -67,7 +67,7 @@ impl KnownBuckets {
                 ..
             } = write
             {
-                self.last_put.insert(bucket_of(key), self.commits);
+                self.last_put.insert(bucket_of_store_key(key), self.commits);
             }
         }
         self.last_put.len() > count_before
@@ -167,22 +167,22 @@ impl MergedScanPage {
         if reverse {
             self.bounds.start = Bytes::copy_from_slice(key);
         } else {
-            self.bounds.end = successor(key);
+            self.bounds.end = next_store_key(key);
         }
     }
 
     /// Returns the density of the page, if it is full.
-    pub(crate) fn page_density(&self) -> Option<PageDensity> {
+    pub(crate) fn page_density(&self) -> Option<KeyDensityEstimate> {
         let mut counts = BTreeMap::<BucketId, usize>::new();
         for (key, _) in self.entries.iter().filter(|_| self.more) {
             *counts
-                .entry(bucket_of(engine_key_to_store_key(key)))
+                .entry(bucket_of_store_key(engine_key_to_store_key(key)))
                 .or_default() += 1;
         }
         let (densest_bucket, _) = counts.into_iter().max_by_key(|(_, count)| *count)?;
-        let token = |(key, _): &Entry| token_of(engine_key_to_store_key(key));
+        let token = |(key, _): &Entry| token_of_store_key(engine_key_to_store_key(key));
         let tokens = token(self.entries.first()?).abs_diff(token(self.entries.last()?));
-        Some(PageDensity {
+        Some(KeyDensityEstimate {
             densest_bucket,
             tokens_per_record: tokens / self.entries.len() as u64,
             tokens_per_byte: tokens.checked_div(self.bytes as u64)?,
@@ -204,7 +204,7 @@ mod tests {
     #[test]
     fn bucket_stays_listed_while_put_may_be_in_flight() {
         let bucket = BucketId(1);
-        let mut buckets = KnownBuckets::default();
+        let mut buckets = BucketsWithRecords::default();
         buckets.add_discovered_buckets(Vec::new());
         buckets.add_buckets_of_commit(&[Write::Put {
             table: Table::Objects,

@@ -5,7 +5,7 @@ use std::{any::Any, ops::Range};
 use bytes::Bytes;
 
 use super::{
-    maintenance::{MaintenanceQueue, WriteError},
+    maintenance::{SharedMaintenanceState, WriteError},
     statistics::Statistics,
 };
 use crate::engine::SyncMode;
@@ -18,7 +18,7 @@ pub(crate) type Entries<'a> = Box<dyn Iterator<Item = Result<Entry, ReadError>> 
 /// An open engine. Any thread may read; only the holder of the store's writer writes.
 pub(crate) trait EngineAdapter: Any + Send + Sync {
     /// Begins a read. A thread must not hold two views at a time.
-    fn read_view(&self) -> Box<dyn EngineView + '_>;
+    fn read_view(&self) -> Box<dyn EngineReadView + '_>;
 
     /// Returns whether this error of a read may be due to a corrupt SSTable or a bad sector.
     fn needs_repair(&self, _error: &ReadError) -> bool {
@@ -26,7 +26,7 @@ pub(crate) trait EngineAdapter: Any + Send + Sync {
     }
 
     /// Delays a batch of this many bytes, for an engine that does not limit its backlog by itself.
-    fn throttle(&self, _bytes: usize) -> Result<(), WriteError> {
+    fn throttle_write(&self, _bytes: usize) -> Result<(), WriteError> {
         Ok(())
     }
 
@@ -46,14 +46,14 @@ pub(crate) trait EngineAdapter: Any + Send + Sync {
 
     fn statistics(&self) -> Statistics;
 
-    fn maintenance_queue(&self) -> &MaintenanceQueue;
+    fn maintenance_queue(&self) -> &SharedMaintenanceState;
 
     /// Ends the engine's background work. No write follows.
     fn close(&self);
 }
 
 /// Read access to an engine. It is not a snapshot: each call sees the latest batches.
-pub(crate) trait EngineView {
+pub(crate) trait EngineReadView {
     /// Returns `None` only if the key is certainly absent.
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, ReadError>;
 
@@ -62,7 +62,7 @@ pub(crate) trait EngineView {
 
     /// Returns a key about `entries` entries into the range at which to stop a scan, if the scan could
     /// otherwise skip more than `markers_max` deletion markers. `None` if the scan needs no such limit.
-    fn scan_stop_key(
+    fn tombstone_limited_scan_end(
         &self,
         _range: &Range<Vec<u8>>,
         _reverse: bool,
@@ -93,7 +93,7 @@ pub(crate) enum ReadError {
 }
 
 /// Reads a commit number. An absent one is zero.
-pub(crate) fn read_commit_number(view: &dyn EngineView, key: &[u8]) -> Result<u64, ReadError> {
+pub(crate) fn read_commit_number(view: &dyn EngineReadView, key: &[u8]) -> Result<u64, ReadError> {
     let Some(value) = view.get(key)? else {
         return Ok(0);
     };

@@ -15,7 +15,7 @@ use quorate_core::{
     storage::{
         BucketId, KEY_BYTES_MAX, ScanBounds, Table,
         lost_range::Gap,
-        scan::{bucket_of, token_of},
+        scan::{bucket_of_store_key, token_of_store_key},
     },
 };
 
@@ -26,7 +26,7 @@ pub(crate) const LAST_COMMIT_NUMBER_KEY: [u8; 1] = [0];
 pub(crate) type KeyRange = Range<Vec<u8>>;
 
 /// Returns the table of an engine's key, or `None` for the keys that count commits.
-pub(crate) fn table_of(engine_key: &[u8]) -> Option<Table> {
+pub(crate) fn table_of_engine_key(engine_key: &[u8]) -> Option<Table> {
     Table::ALL
         .into_iter()
         .find(|table| engine_key.starts_with(&[*table as u8]))
@@ -34,7 +34,7 @@ pub(crate) fn table_of(engine_key: &[u8]) -> Option<Table> {
 
 /// Returns the engine's key for a store key.
 pub(crate) fn engine_key(table: Table, key: &[u8]) -> Vec<u8> {
-    engine_key_in_bucket(table, bucket_of(key), key)
+    engine_key_in_bucket(table, bucket_of_store_key(key), key)
 }
 
 /// Reverses [`engine_key`].
@@ -59,7 +59,7 @@ pub(crate) fn engine_key_in_bucket(table: Table, bucket: BucketId, key: &[u8]) -
 }
 
 /// Returns the engine's keys for a scan. A scan of records must name its bucket.
-pub(crate) fn engine_range(table: Table, bounds: &ScanBounds) -> KeyRange {
+pub(crate) fn engine_range_for_scan(table: Table, bounds: &ScanBounds) -> KeyRange {
     let key = |bound: &[u8]| {
         engine_key_in_bucket(table, bounds.only_bucket.unwrap_or(BucketId(0)), bound)
     };
@@ -71,7 +71,7 @@ pub(crate) fn engine_range(table: Table, bounds: &ScanBounds) -> KeyRange {
 }
 
 /// Returns the engine's keys for the records of a bucket that have the tokens of `gap`.
-pub(crate) fn record_range(bucket: BucketId, gap: Gap) -> KeyRange {
+pub(crate) fn engine_range_for_tokens(bucket: BucketId, gap: Gap) -> KeyRange {
     let key = |token: u64| engine_key_in_bucket(Table::Objects, bucket, &token.to_be_bytes());
     key(gap.first)..prefix_upper_bound(&key(gap.last)).into()
 }
@@ -85,7 +85,7 @@ pub(crate) fn clamp_range_to_prefix(range: &KeyRange, prefix: &[u8]) -> Option<K
 
 /// Returns the range of the 64-bit numbers that follow `prefix` in `range`. Its bounds may be partial keys.
 pub(crate) fn token_range_of_key_range(range: &KeyRange, prefix: &[u8]) -> Gap {
-    let token = |key: &[u8]| key.strip_prefix(prefix).map(token_of);
+    let token = |key: &[u8]| key.strip_prefix(prefix).map(token_of_store_key);
     Gap::new(
         token(&range.start).unwrap_or(0),
         token(&range.end).unwrap_or(u64::MAX),

@@ -7,7 +7,7 @@ use std::{
 };
 
 use super::{engine_adapter::EngineAdapter, writer::SharedWriter};
-use crate::{data_directory::OpenError, engine::TrimmedJournal};
+use crate::{data_directory::OpenError, engine::JournalTrimReport};
 
 /// Serves an engine's [queue](EngineAdapter::maintenance_queue) and reclaims space, until the queue says to
 /// stop.
@@ -21,7 +21,7 @@ pub(crate) struct OpenedEngine {
     pub(crate) sequence: u64,
     /// A description of the loss, if commits before the last one are missing.
     pub(crate) missing_commits: Option<String>,
-    pub(crate) trimmed_journal: Option<TrimmedJournal>,
+    pub(crate) trimmed_journal: Option<JournalTrimReport>,
 }
 
 /// Why an engine did not open.

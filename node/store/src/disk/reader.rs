@@ -10,17 +10,20 @@ use std::{
 use bytes::{Buf as _, Bytes};
 use quorate_core::{
     effect::node_io::CompactionProgress,
-    model::key::successor,
-    storage::{BucketId, Table, Unreadable, lost_range::Gap, record_chunks, scan::bucket_of},
+    model::key::next_store_key,
+    storage::{
+        BucketId, Table, UnreadableError, lost_range::Gap, record_chunks, scan::bucket_of_store_key,
+    },
 };
 
 use super::{
-    cross_bucket_scan::{KnownBuckets, MergedScanPage, entry_bytes},
-    engine_adapter::{EngineAdapter, EngineView, Entries, Entry, ReadError},
+    cross_bucket_scan::{BucketsWithRecords, MergedScanPage, entry_bytes},
+    engine_adapter::{EngineAdapter, EngineReadView, Entries, Entry, ReadError},
     key_layout::{
-        engine_key, engine_key_in_bucket, engine_key_to_store_key, engine_range, table_of,
+        engine_key, engine_key_in_bucket, engine_key_to_store_key, engine_range_for_scan,
+        table_of_engine_key,
     },
-    maintenance::MaintenanceQueue,
+    maintenance::SharedMaintenanceState,
     statistics::Statistics,
 };
 use crate::{
@@ -39,7 +42,7 @@ pub(super) const REPAIRS_PER_READ_MAX: usize = 16;
 pub struct DiskReader {
     pub(crate) adapter: Arc<dyn EngineAdapter>,
     engine: EngineKind,
-    buckets: Arc<Mutex<KnownBuckets>>,
+    buckets: Arc<Mutex<BucketsWithRecords>>,
     /// True if this handle waits for repairs, and repeats the reads that the operating system has failed.
     waits_for_repair: bool,
     pub(super) gaps: Arc<RwLock<Vec<Gap>>>,
@@ -68,7 +71,7 @@ impl DiskReader {
     }
 
     /// Reads one key, like [`Engine::get`](crate::Engine::get).
-    pub fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Unreadable> {
+    pub fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, UnreadableError> {
         match self.get_entry(table, key)? {
             Some(head) if table == Table::Objects => {
                 record_chunks::reassemble(key, head, |table, key| self.get_entry(table, key))
@@ -77,7 +80,7 @@ impl DiskReader {
         }
     }
 
-    fn get_entry(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Unreadable> {
+    fn get_entry(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, UnreadableError> {
         let full_key = &engine_key(table, key)[..];
 
         let value = self.read_with_repair(full_key, |view| view.get(full_key))?;
@@ -90,22 +93,26 @@ impl DiskReader {
     }
 
     /// Reads a range of keys in order, like [`Engine::scan`](crate::Engine::scan).
-    pub fn scan(&self, table: Table, bounds: &ScanBounds) -> Result<StoreScanPage, Unreadable> {
+    pub fn scan(
+        &self,
+        table: Table,
+        bounds: &ScanBounds,
+    ) -> Result<StoreScanPage, UnreadableError> {
         if bounds.is_empty() || bounds.items_max == 0 {
             return Ok(StoreScanPage::default());
         }
         if table == Table::Objects && bounds.only_bucket.is_none() {
-            return self.scan_buckets(bounds);
+            return self.scan_across_buckets(bounds);
         }
         let Some(markers_max) = bounds.delete_markers_max else {
             return self.scan_without_tombstone_limit(table, bounds);
         };
-        let range = engine_range(table, bounds);
+        let range = engine_range_for_scan(table, bounds);
         // Most pages fill after a few entries, so start with a close stopping key and widen in steps.
         let mut entries = bounds.items_max.saturating_add(1).saturating_mul(2);
         loop {
             entries = entries.min(markers_max);
-            let horizon = self.adapter.read_view().scan_stop_key(
+            let horizon = self.adapter.read_view().tombstone_limited_scan_end(
                 &range,
                 bounds.reverse,
                 entries,
@@ -120,7 +127,7 @@ impl DiskReader {
             if bounds.reverse {
                 near.start = last.clone();
             } else {
-                near.end = successor(&last);
+                near.end = next_store_key(&last);
             }
             let StoreScanPage { mut items, more } =
                 self.scan_without_tombstone_limit(table, &near)?;
@@ -142,10 +149,12 @@ impl DiskReader {
         &self,
         table: Table,
         bounds: &ScanBounds,
-    ) -> Result<StoreScanPage, Unreadable> {
+    ) -> Result<StoreScanPage, UnreadableError> {
         let commits = self.lock_known_buckets().commit_count();
         let page = self.read_range(table, bounds, |view, entries| {
-            engine::read_page(bounds, entries, |entry| read_full_entry(view, table, entry))
+            engine::fill_page_with_whole_values(bounds, entries, |entry| {
+                read_entry_with_chunks(view, table, entry)
+            })
         })?;
         let is_whole = table == Table::Objects && bounds.start.is_empty() && bounds.end.is_empty();
         if let Some(bucket) = bounds
@@ -159,15 +168,17 @@ impl DiskReader {
     }
 
     /// Scans the records of all buckets.
-    fn scan_buckets(&self, bounds: &ScanBounds) -> Result<StoreScanPage, Unreadable> {
+    fn scan_across_buckets(&self, bounds: &ScanBounds) -> Result<StoreScanPage, UnreadableError> {
         let table = Table::Objects;
         loop {
             let merge = self.merge_bucket_scans(bounds)?;
             let mut page =
                 self.read_with_repair(&engine_key(Table::Chunks, &bounds.start), |view| {
-                    engine::read_page(bounds, merge.entries.iter().cloned().map(Ok), |entry| {
-                        read_full_entry(view, table, entry)
-                    })
+                    engine::fill_page_with_whole_values(
+                        bounds,
+                        merge.entries.iter().cloned().map(Ok),
+                        |entry| read_entry_with_chunks(view, table, entry),
+                    )
                 })?;
             page.more |= merge.more;
             // Retry if all these records were deleted meanwhile: the caller needs a key to resume from.
@@ -178,7 +189,7 @@ impl DiskReader {
     }
 
     /// Returns the first records of the range, without their chunks.
-    fn merge_bucket_scans(&self, bounds: &ScanBounds) -> Result<MergedScanPage, Unreadable> {
+    fn merge_bucket_scans(&self, bounds: &ScanBounds) -> Result<MergedScanPage, UnreadableError> {
         let buckets = self.list_buckets()?;
         let density = self.lock_known_buckets().density;
         let likely_end = density.and_then(|density| density.estimate_page_end_key(bounds));
@@ -217,7 +228,7 @@ impl DiskReader {
     }
 
     /// Returns the buckets that may have records. The first call finds them, with one seek for each.
-    pub(super) fn list_buckets(&self) -> Result<Vec<BucketId>, Unreadable> {
+    pub(super) fn list_buckets(&self) -> Result<Vec<BucketId>, UnreadableError> {
         if let Some(buckets) = self.lock_known_buckets().buckets_by_density() {
             return Ok(buckets);
         }
@@ -229,7 +240,7 @@ impl DiskReader {
                 let mut rest = view.range(start.clone()..vec![Table::Objects as u8 + 1], false);
                 rest.next().transpose()
             })?;
-            let bucket = first.map(|(key, _)| bucket_of(engine_key_to_store_key(&key)));
+            let bucket = first.map(|(key, _)| bucket_of_store_key(engine_key_to_store_key(&key)));
             found.extend(bucket);
             next = bucket.and_then(|bucket| bucket.0.checked_add(1));
         }
@@ -238,7 +249,7 @@ impl DiskReader {
         Ok(buckets.buckets_by_density().unwrap_or_default())
     }
 
-    pub(crate) fn lock_known_buckets(&self) -> MutexGuard<'_, KnownBuckets> {
+    pub(crate) fn lock_known_buckets(&self) -> MutexGuard<'_, BucketsWithRecords> {
         self.buckets.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -247,9 +258,9 @@ impl DiskReader {
         &self,
         table: Table,
         bounds: &ScanBounds,
-        read: impl Fn(&dyn EngineView, Entries<'_>) -> Result<T, ReadError>,
-    ) -> Result<T, Unreadable> {
-        let range = engine_range(table, bounds);
+        read: impl Fn(&dyn EngineReadView, Entries<'_>) -> Result<T, ReadError>,
+    ) -> Result<T, UnreadableError> {
+        let range = engine_range_for_scan(table, bounds);
         let first = if bounds.reverse {
             &range.end
         } else {
@@ -305,7 +316,7 @@ impl DiskReader {
     }
 
     /// Sets whether the store may reopen (pausing requests) to reclaim space. Ignored on a nearly full disk.
-    pub fn set_reopen_allowed(&self, is_allowed: bool) {
+    pub fn allow_reopen_for_reclaim(&self, is_allowed: bool) {
         self.maintenance_queue()
             .lock_state()
             .reclaim_policy
@@ -323,7 +334,7 @@ impl DiskReader {
         self.maintenance_queue().lock_state().compaction.clone()
     }
 
-    pub(crate) fn maintenance_queue(&self) -> &MaintenanceQueue {
+    pub(crate) fn maintenance_queue(&self) -> &SharedMaintenanceState {
         self.adapter.maintenance_queue()
     }
 
@@ -334,8 +345,8 @@ impl DiskReader {
     fn read_with_repair<T>(
         &self,
         key: &[u8],
-        read: impl Fn(&dyn EngineView) -> Result<T, ReadError>,
-    ) -> Result<T, Unreadable> {
+        read: impl Fn(&dyn EngineReadView) -> Result<T, ReadError>,
+    ) -> Result<T, UnreadableError> {
         let queue = self.maintenance_queue();
         let mut repairs_before = None;
         let mut waits = 0..REPAIRS_PER_READ_MAX;
@@ -356,7 +367,7 @@ impl DiskReader {
                 && match error {
                     // Do not retry reads of Merkle hashes: only the error tells the node that some are lost.
                     ReadError::Corrupt(_) => {
-                        table_of(key) != Some(Table::Trees)
+                        table_of_engine_key(key) != Some(Table::Trees)
                             && waits.next().is_some()
                             && queue.await_repair().is_ok()
                     }
@@ -367,15 +378,15 @@ impl DiskReader {
                 };
             if !may_succeed {
                 let reason = error.to_string();
-                return Err(Unreadable { reason });
+                return Err(UnreadableError { reason });
             }
         }
     }
 }
 
 /// Returns the store key and the whole value of a scanned entry. `None` if it has been deleted since.
-fn read_full_entry(
-    view: &dyn EngineView,
+fn read_entry_with_chunks(
+    view: &dyn EngineReadView,
     table: Table,
     (mut key, head): Entry,
 ) -> Result<Option<(Bytes, Bytes)>, ReadError> {

@@ -28,7 +28,7 @@ pub struct Statistics {
 
 /// Counts the write stalls of an engine's only writer.
 #[derive(Default)]
-pub(crate) struct WriteStalls(Mutex<WriteStallTimer>);
+pub(crate) struct WriteStallTracker(Mutex<WriteStallTimer>);
 
 #[derive(Default)]
 struct WriteStallTimer {
@@ -37,7 +37,7 @@ struct WriteStallTimer {
     since: Option<Instant>,
 }
 
-impl WriteStalls {
+impl WriteStallTracker {
     /// Runs `wait`, and counts it as one stall.
     pub(crate) fn time_write_stall<T>(&self, wait: impl FnOnce() -> T) -> T {
         let began = Instant::now();

@@ -10,7 +10,7 @@ use std::{
 
 use bytes::Bytes;
 use quorate_core::storage::{
-    BucketId, MERKLE_VALID_MARKER_KEY, Table, Unreadable, Write,
+    BucketId, MERKLE_VALID_MARKER_KEY, Table, UnreadableError, Write,
     lost_range::Gap,
     stale_record_quarantine::{QUARANTINE_KEY_RANGE_END, QUARANTINE_PREFIX},
 };
@@ -84,7 +84,7 @@ impl Writer {
     ) -> Self {
         let saved = marker
             .meta_hash
-            .and_then(|hash| metadata_backup::read(&directory.meta_copy_path(), hash));
+            .and_then(|hash| metadata_backup::read(&directory.metadata_backup_path(), hash));
         let (meta, saved_buckets) = saved.unzip();
         Self {
             reader,
@@ -104,7 +104,7 @@ impl Writer {
     /// Applies all writes or none, whatever the free space.
     pub(crate) fn commit(&mut self, writes: &[Write], persist: SyncMode) -> Result<(), WriteError> {
         self.reader.maintenance_queue().check_not_failed()?;
-        self.apply(writes, persist)?;
+        self.write_batch_to_engine(writes, persist)?;
         self.unsynced = persist == SyncMode::Later;
         match persist {
             SyncMode::Now => self.write_commit_marker(),
@@ -152,7 +152,7 @@ impl Writer {
     pub(crate) fn record_data_loss(&mut self, writes: &[Write]) -> Result<(), WriteError> {
         self.reader.maintenance_queue().check_not_failed()?;
         let saved = self.marker.meta_hash;
-        self.apply(writes, SyncMode::Now)?;
+        self.write_batch_to_engine(writes, SyncMode::Now)?;
         self.on_loss_recorded(writes);
         (self.unsynced, self.marker.meta_hash) = (false, saved);
         self.write_commit_marker()
@@ -209,7 +209,7 @@ impl Writer {
     }
 
     /// Reads the `Meta` table, except quarantined records, and the list of buckets.
-    pub(crate) fn read_meta(&mut self) -> Result<(), Unreadable> {
+    pub(crate) fn read_meta_table_into_memory(&mut self) -> Result<(), UnreadableError> {
         let mut meta = BTreeMap::new();
         for (start, end) in [
             (&b""[..], QUARANTINE_PREFIX),
@@ -232,11 +232,15 @@ impl Writer {
         }
         self.meta = Some(meta);
         self.has_lost_hashes = false;
-        self.publish_lost_ranges();
+        self.share_lost_ranges_with_readers();
         self.reader.list_buckets().map(drop)
     }
 
-    fn apply(&mut self, writes: &[Write], persist: SyncMode) -> Result<(), WriteError> {
+    fn write_batch_to_engine(
+        &mut self,
+        writes: &[Write],
+        persist: SyncMode,
+    ) -> Result<(), WriteError> {
         let sequence = self.sequence + 1;
         let number = sequence.to_le_bytes();
         let mut changes = Vec::with_capacity(writes.len() + 1);
@@ -288,11 +292,11 @@ impl Writer {
             }
         }
         if has_gap {
-            self.publish_lost_ranges();
+            self.share_lost_ranges_with_readers();
         }
     }
 
-    fn publish_lost_ranges(&mut self) {
+    fn share_lost_ranges_with_readers(&mut self) {
         let keys = self.meta.iter().flat_map(BTreeMap::keys);
         let gaps: Vec<Gap> = keys.filter_map(|key| Gap::parse_marker_key(key)).collect();
         self.earlier_gaps.extend(&gaps);
@@ -310,7 +314,7 @@ impl Writer {
             && let Some((rows, buckets)) = self.meta.as_ref().zip(self.known_buckets())
         {
             self.marker.meta_hash =
-                metadata_backup::save(&self.directory.meta_copy_path(), rows, &buckets);
+                metadata_backup::save(&self.directory.metadata_backup_path(), rows, &buckets);
         }
         self.marker.write(self.sequence).map_err(|error| {
             self.reader

@@ -23,10 +23,10 @@ use crate::{
     data_directory::free_bytes,
     disk::{
         deleted_wal_detector::DeletedWalDetector,
-        engine_adapter::{CommitBatch, EngineAdapter, EngineView, Entries, ReadError},
+        engine_adapter::{CommitBatch, EngineAdapter, EngineReadView, Entries, ReadError},
         key_layout::LAST_COMMIT_NUMBER_KEY,
-        maintenance::{MaintenanceQueue, WriteError},
-        statistics::{Statistics, WriteStalls},
+        maintenance::{SharedMaintenanceState, WriteError},
+        statistics::{Statistics, WriteStallTracker},
         writer::Writer,
     },
     engine::{self, CommitError, SyncMode},
@@ -34,7 +34,7 @@ use crate::{
 };
 
 /// How often the writer checks whether a memtable has been written to disk.
-const FLUSH_POLL: Duration = Duration::from_millis(1);
+const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Commits slow down when level 0 has more runs than this.
 const L0_SLOWDOWN_RUNS: usize = 16;
@@ -51,7 +51,7 @@ pub(super) struct FjallAdapter {
     write_handles: Mutex<Option<(Database, Keyspace)>>,
     /// The handle for reads. Every read holds this lock until it ends.
     read_handle: RwLock<Option<Keyspace>>,
-    reads: Mutex<OpenReads>,
+    reads: Mutex<ReadsInProgress>,
     /// The number of the last commit that the database holds.
     pub(super) last_commit: AtomicU64,
     /// True if commits were already missing from the journals at startup. That loss has been reported.
@@ -59,13 +59,13 @@ pub(super) struct FjallAdapter {
     path: PathBuf,
     wal: Mutex<DeletedWalDetector>,
     pub(super) options: DiskOptions,
-    pub(super) queue: MaintenanceQueue,
-    stalls: WriteStalls,
+    pub(super) queue: SharedMaintenanceState,
+    stalls: WriteStallTracker,
 }
 
 /// The reads in progress, grouped by when they began. Each read holds a reference to its group.
 #[derive(Default)]
-struct OpenReads {
+struct ReadsInProgress {
     current: Arc<()>,
     earlier: Vec<Weak<()>>,
 }
@@ -87,8 +87,8 @@ impl FjallAdapter {
             wal: DeletedWalDetector::new(path.clone(), "jnl").into(),
             path,
             options,
-            queue: MaintenanceQueue::default(),
-            stalls: WriteStalls::default(),
+            queue: SharedMaintenanceState::default(),
+            stalls: WriteStallTracker::default(),
         }
     }
 
@@ -105,7 +105,7 @@ impl FjallAdapter {
     }
 
     fn begin_read(&self) -> ReadGuard<'_> {
-        let batch = self.lock_open_reads().current.clone();
+        let batch = self.lock_reads_in_progress().current.clone();
         ReadGuard {
             keyspace: self
                 .read_handle
@@ -115,13 +115,16 @@ impl FjallAdapter {
         }
     }
 
-    pub(super) fn read<T>(&self, read: impl FnOnce(&Keyspace) -> T) -> Result<T, ReadError> {
+    pub(super) fn read_with_keyspace<T>(
+        &self,
+        read: impl FnOnce(&Keyspace) -> T,
+    ) -> Result<T, ReadError> {
         self.begin_read().keyspace().map(read)
     }
 
     /// Returns a predicate that becomes true once all reads now in progress have ended. Blocks no reads.
-    pub(super) fn read_barrier(&self) -> impl Fn() -> bool + use<> {
-        let mut reads = self.lock_open_reads();
+    pub(super) fn watch_current_reads_end(&self) -> impl Fn() -> bool + use<> {
+        let mut reads = self.lock_reads_in_progress();
         let batch = Arc::downgrade(&mem::take(&mut reads.current));
         reads.earlier.push(batch);
         reads.earlier.retain(|batch| batch.strong_count() > 0);
@@ -129,7 +132,7 @@ impl FjallAdapter {
         move || present.iter().all(|batch| batch.strong_count() == 0)
     }
 
-    fn lock_open_reads(&self) -> MutexGuard<'_, OpenReads> {
+    fn lock_reads_in_progress(&self) -> MutexGuard<'_, ReadsInProgress> {
         self.reads.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -227,7 +230,7 @@ impl FjallAdapter {
         while keyspace.tree.l0_run_count() >= L0_STOP_RUNS {
             self.check_background_error()?;
             match database::compact_once(db, keyspace).map_err(fjall::Error::Storage) {
-                Ok(()) => thread::sleep(FLUSH_POLL),
+                Ok(()) => thread::sleep(FLUSH_POLL_INTERVAL),
                 Err(error) if is_corruption(&error) => {
                     return Err(self.queue.request_repair(&[], &error));
                 }
@@ -240,7 +243,7 @@ impl FjallAdapter {
     fn await_flush(&self, keyspace: &Keyspace) -> Result<(), WriteError> {
         while keyspace.sealed_memtable_count() > 0 {
             self.check_background_error()?;
-            thread::sleep(FLUSH_POLL);
+            thread::sleep(FLUSH_POLL_INTERVAL);
         }
         Ok(())
     }
@@ -254,11 +257,11 @@ impl FjallAdapter {
 }
 
 impl EngineAdapter for FjallAdapter {
-    fn read_view(&self) -> Box<dyn EngineView + '_> {
+    fn read_view(&self) -> Box<dyn EngineReadView + '_> {
         Box::new(self.begin_read())
     }
 
-    fn throttle(&self, bytes: usize) -> Result<(), WriteError> {
+    fn throttle_write(&self, bytes: usize) -> Result<(), WriteError> {
         let (db, keyspace) = self.database_and_keyspace()?;
         if !self.has_disk_space(bytes) {
             return Err(WriteError::Error(CommitError::Full));
@@ -319,7 +322,7 @@ impl EngineAdapter for FjallAdapter {
     fn disk_bytes(&self) -> u64 {
         // Leave out the journals, because their files are preallocated and mostly unused.
         let bytes = |space: &Keyspace| space.disk_space() + space.tree.active_memtable().size();
-        self.read(bytes).unwrap_or(0)
+        self.read_with_keyspace(bytes).unwrap_or(0)
     }
 
     fn statistics(&self) -> Statistics {
@@ -334,7 +337,7 @@ impl EngineAdapter for FjallAdapter {
         statistics
     }
 
-    fn maintenance_queue(&self) -> &MaintenanceQueue {
+    fn maintenance_queue(&self) -> &SharedMaintenanceState {
         &self.queue
     }
 
@@ -365,7 +368,7 @@ impl ReadGuard<'_> {
     }
 }
 
-impl EngineView for ReadGuard<'_> {
+impl EngineReadView for ReadGuard<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, ReadError> {
         let value = self.keyspace()?.get(key)?;
         Ok(value.as_deref().map(Bytes::copy_from_slice))
@@ -384,7 +387,7 @@ impl EngineView for ReadGuard<'_> {
         }
     }
 
-    fn scan_stop_key(
+    fn tombstone_limited_scan_end(
         &self,
         range: &Range<Vec<u8>>,
         reverse: bool,

@@ -79,7 +79,7 @@ fn populated_engine(tables: bool) -> (TempDir, DiskEngine, AckedVersions) {
         commit_batch(&mut engine, &mut acknowledged, version);
         if tables && version % 20 == 0 {
             adapter(&engine)
-                .read(Keyspace::rotate_memtable_and_wait)
+                .read_with_keyspace(Keyspace::rotate_memtable_and_wait)
                 .unwrap()
                 .unwrap();
         }

@@ -14,7 +14,7 @@ use fjall::{
 };
 use quorate_core::storage::{DATA_LOSS_MARKER_KEY, Table};
 
-use super::journal_audit::{self, JournalAudit, KeysToFindInBatches};
+use super::journal_audit::{self, JournalAuditResult, KeysToFindInBatches};
 use crate::{
     disk::key_layout::{LAST_COMMIT_NUMBER_KEY, engine_key},
     options::{DiskOptions, MIB},
@@ -25,7 +25,7 @@ const JOURNAL_BYTES_MAX: u64 = 256 * MIB;
 
 /// The number of fjall's threads for flushes and compactions. fjall's default of one per CPU wastes
 /// half of a two-CPU machine: with only two threads, one busy-waits while the other compacts.
-pub(super) const WORKERS: usize = 4;
+pub(super) const BACKGROUND_THREADS: usize = 4;
 
 /// How many memtables are flushed to disk before they are compacted together. With fjall's default of
 /// four, our small memtables would cause twice as many rewrites of the first level.
@@ -78,7 +78,7 @@ pub(super) fn compact_once(db: &Database, keyspace: &Keyspace) -> lsm_tree::Resu
 }
 
 /// Checks fjall's journals for lost commits and a torn end. Changes nothing.
-pub(super) fn audit_journals(engine: &Path) -> io::Result<JournalAudit> {
+pub(super) fn audit_journals(engine: &Path) -> io::Result<JournalAuditResult> {
     let data_loss_key = engine_key(Table::Meta, DATA_LOSS_MARKER_KEY);
     let keys = KeysToFindInBatches {
         sequence: &LAST_COMMIT_NUMBER_KEY,

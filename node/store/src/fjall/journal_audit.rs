@@ -28,7 +28,7 @@ use xxhash_rust::xxh3::Xxh3;
 
 use crate::disk::deleted_wal_detector::numbered_files;
 
-const TRAILER: [u8; 4] = *b"FJL\x03";
+const BATCH_TRAILER_MAGIC: [u8; 4] = *b"FJL\x03";
 const TAG_START: u8 = 1;
 const TAG_ITEM: u8 = 2;
 const TAG_END: u8 = 3;
@@ -47,7 +47,7 @@ pub(super) struct KeysToFindInBatches<'a> {
 
 /// The result of checking the journals for lost commits.
 #[derive(Debug, Default)]
-pub(super) struct JournalAudit {
+pub(super) struct JournalAuditResult {
     /// Set, with the reason, if commits are missing although later ones exist.
     pub(super) missing_commits: Option<String>,
     /// The newest journal has to be cut here before the engine can open safely.
@@ -71,8 +71,11 @@ pub(super) struct TornTail {
 }
 
 /// Reads every journal in `engine`.
-pub(super) fn audit(engine: &Path, keys: KeysToFindInBatches<'_>) -> io::Result<JournalAudit> {
-    let mut audit = JournalAudit::default();
+pub(super) fn audit(
+    engine: &Path,
+    keys: KeysToFindInBatches<'_>,
+) -> io::Result<JournalAuditResult> {
+    let mut audit = JournalAuditResult::default();
     let journals = list_journal_files(engine)?;
     for (index, path) in journals.iter().enumerate() {
         let summary = JournalReader::new(path, keys)?.scan_journal(audit.last_commit)?;
@@ -111,7 +114,7 @@ impl TornTail {
     }
 
     /// Cuts the torn end off the journal.
-    pub(super) fn truncate(&self) -> io::Result<()> {
+    pub(super) fn truncate_torn_tail(&self) -> io::Result<()> {
         let journal = OpenOptions::new().write(true).open(&self.path)?;
         journal.set_len(self.intact_bytes)?;
         journal.sync_all()
@@ -214,7 +217,7 @@ impl<'a> JournalReader<'a> {
         let Some([TAG_END, rest @ ..]) = self.read_array::<13>()? else {
             return Ok(Err("a batch has no end marker"));
         };
-        if rest[8..] != TRAILER {
+        if rest[8..] != BATCH_TRAILER_MAGIC {
             return Ok(Err("the end of a batch is torn"));
         }
         if rest[..8] != hasher.digest().to_le_bytes() {
@@ -227,13 +230,15 @@ impl<'a> JournalReader<'a> {
     fn read_item(&mut self, batch: &mut JournalBatch) -> io::Result<bool> {
         self.item.clear();
         self.item.push(TAG_ITEM);
-        if !self.read_into_item(ITEM_HEADER_BYTES - 1)? {
+        if !self.append_bytes_to_item_buffer(ITEM_HEADER_BYTES - 1)? {
             return Ok(false);
         }
         let key_bytes = usize::from(u16::from_le_bytes([self.item[11], self.item[12]]));
         let stored = [self.item[17], self.item[18], self.item[19], self.item[20]];
         let value_bytes = usize::try_from(u32::from_le_bytes(stored)).unwrap_or(usize::MAX);
-        if !self.read_into_item(key_bytes)? || !self.read_into_item(value_bytes)? {
+        if !self.append_bytes_to_item_buffer(key_bytes)?
+            || !self.append_bytes_to_item_buffer(value_bytes)?
+        {
             return Ok(false);
         }
         let (key, value) = self.item[ITEM_HEADER_BYTES..].split_at(key_bytes);
@@ -260,7 +265,7 @@ impl<'a> JournalReader<'a> {
 
     /// Appends bytes of the journal to the item. Returns false, and allocates nothing, if the
     /// journal is shorter.
-    fn read_into_item(&mut self, bytes: usize) -> io::Result<bool> {
+    fn append_bytes_to_item_buffer(&mut self, bytes: usize) -> io::Result<bool> {
         let end = self.offset.saturating_add(bytes as u64);
         if self.len < end {
             return Ok(false);
@@ -293,11 +298,11 @@ impl<'a> JournalReader<'a> {
 fn has_batch_end_after(path: &Path, from: u64) -> io::Result<bool> {
     let mut reader = BufReader::with_capacity(256 * 1024, File::open(path)?);
     reader.seek(SeekFrom::Start(from))?;
-    let mut window = [0; TRAILER.len()];
+    let mut window = [0; BATCH_TRAILER_MAGIC.len()];
     for byte in reader.bytes() {
         window.rotate_left(1);
-        window[TRAILER.len() - 1] = byte?;
-        if window == TRAILER {
+        window[BATCH_TRAILER_MAGIC.len() - 1] = byte?;
+        if window == BATCH_TRAILER_MAGIC {
             return Ok(true);
         }
     }

@@ -17,15 +17,15 @@ use quorate_core::effect::node_io::CompactionProgress;
 
 use super::{
     adapter::FjallAdapter,
-    database::{self, WORKERS},
+    database::{self, BACKGROUND_THREADS},
     reclaim_space::SpaceReclaimer,
-    repair::{is_data_loss, repair},
+    repair::{is_permanent_loss_error, repair},
 };
 use crate::{
     disk::{
         engine_adapter::EngineAdapter as _,
         maintenance::{
-            MaintenanceQueue, POLL_INTERVAL, ReclaimThreshold, RepairError, RepairRequest,
+            POLL_INTERVAL, ReclaimThreshold, RepairError, RepairRequest, SharedMaintenanceState,
         },
         writer::SharedWriter,
     },
@@ -51,7 +51,7 @@ const MANUAL_RECLAIM_DIVISOR: u64 = 200;
 /// Maintains the engine until it closes.
 pub(super) fn run(fjall: &FjallAdapter, writer: &SharedWriter) {
     let now = Instant::now();
-    let maintenance = Maintenance {
+    let maintenance = MaintenanceWorker {
         fjall,
         writer,
         queue: &fjall.queue,
@@ -64,10 +64,10 @@ pub(super) fn run(fjall: &FjallAdapter, writer: &SharedWriter) {
     maintenance.run();
 }
 
-struct Maintenance<'a> {
+struct MaintenanceWorker<'a> {
     fjall: &'a FjallAdapter,
     writer: &'a SharedWriter,
-    queue: &'a MaintenanceQueue,
+    queue: &'a SharedMaintenanceState,
     /// When to measure reclaimable space next if the disk is nearly full. Otherwise `next_sample_at` applies.
     low_disk_sample_at: Instant,
     next_sample_at: Instant,
@@ -77,7 +77,7 @@ struct Maintenance<'a> {
     written_bytes: u64,
 }
 
-impl Maintenance<'_> {
+impl MaintenanceWorker<'_> {
     fn run(mut self) {
         let dir = self.writer.lock().directory.path().to_owned();
         let mut previous = None;
@@ -108,7 +108,7 @@ impl Maintenance<'_> {
             let _ = self.fjall.check_background_error();
             self.queue.run_repair(&dir, |request| self.repair(request));
             if is_requested {
-                self.compact(request_seq);
+                self.run_requested_compaction(request_seq);
             } else if Instant::now() >= self.low_disk_sample_at
                 && let Err(error) = self.reclaim_space_if_worthwhile()
             {
@@ -138,7 +138,9 @@ impl Maintenance<'_> {
         let is_deleted = self.fjall.lock_wal_detector().is_deleted();
         if is_deleted && self.fjall.has_disk_space(JOURNAL_FILE_BYTES) {
             // The result can be ignored: `reopen` marks the store as failed on an error.
-            let _ = self.fjall.reopen(&self.writer.lock(), WORKERS, || Ok(()));
+            let _ = self
+                .fjall
+                .reopen(&self.writer.lock(), BACKGROUND_THREADS, || Ok(()));
         }
     }
 
@@ -164,12 +166,13 @@ impl Maintenance<'_> {
                 .mark_store_failed("a compaction or a flush", &error)
                 .into());
         }
-        self.fjall.reopen(&self.writer.lock(), WORKERS, || Ok(()))?;
+        self.fjall
+            .reopen(&self.writer.lock(), BACKGROUND_THREADS, || Ok(()))?;
         Ok(false)
     }
 
     /// Runs the compaction that an operator has requested. It begins again if a repair interrupts it.
-    fn compact(&self, request_seq: u64) {
+    fn run_requested_compaction(&self, request_seq: u64) {
         let usages = self.reclaimer().estimate_reclaimable_space(usize::MAX, 0);
         let failure = usages
             .and_then(|usages| self.reclaimer().reclaim(usages, MANUAL_RECLAIM_DIVISOR))
@@ -258,7 +261,7 @@ impl Maintenance<'_> {
     fn on_reclaim_error(&self, error: &(dyn Error + 'static)) {
         if error
             .downcast_ref()
-            .is_some_and(|error| is_data_loss(error, true))
+            .is_some_and(|error| is_permanent_loss_error(error, true))
         {
             self.queue.request_repair(&[], error);
         }

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use fjall::{AbstractTree as _, Keyspace};
 use lsm_tree::compaction::MoveDown;
 use quorate_core::storage::{
-    BucketId, Command, Completion, IoId, RecordKey, Table, Unreadable, Write,
+    BucketId, Command, Completion, IoId, RecordKey, Table, UnreadableError, Write,
 };
 use rand::Rng as _;
 use rand_pcg::Pcg64Mcg;
@@ -21,7 +21,7 @@ use tempfile::TempDir;
 use super::*;
 use crate::{
     CommitWorker, DiskEngine, Durability, Engine as _, ScanBounds, SyncMode,
-    conformance::support::{BlockKind, LsmLevel, wait_until},
+    conformance::support::{LsmLevel, SstableBlockKind, wait_until},
     free_bytes,
 };
 
@@ -69,7 +69,7 @@ fn versioned_puts(numbers: Range<u64>, version: u64) -> Vec<Write> {
 /// Commits the writes, and flushes them into a new SSTable. Returns the path of its file.
 fn write_sstable(engine: &mut DiskEngine, writes: &[Write]) -> PathBuf {
     engine.commit(writes, SyncMode::Now).unwrap();
-    let keyspace = adapter(engine).read(Keyspace::clone).unwrap();
+    let keyspace = adapter(engine).read_with_keyspace(Keyspace::clone).unwrap();
     keyspace.rotate_memtable_and_wait().unwrap();
     let version = keyspace.tree.current_version();
     let newest = version.iter_tables().max_by_key(|table| table.id());
@@ -101,7 +101,7 @@ fn corrupt(file: &Path, at: &[u8]) {
 
 /// Moves the memtable into SSTables at `level`.
 pub(crate) fn flush_to(engine: &DiskEngine, level: LsmLevel) {
-    let keyspace = adapter(engine).read(Keyspace::clone).unwrap();
+    let keyspace = adapter(engine).read_with_keyspace(Keyspace::clone).unwrap();
     keyspace.rotate_memtable_and_wait().unwrap();
     match level {
         LsmLevel::First => {}
@@ -111,9 +111,9 @@ pub(crate) fn flush_to(engine: &DiskEngine, level: LsmLevel) {
 }
 
 /// Returns an offset within the first index or filter block of an SSTable.
-pub(crate) fn block_offset(table: &Path, block: BlockKind) -> usize {
+pub(crate) fn block_offset(table: &Path, block: SstableBlockKind) -> usize {
     let sections = sfa::Reader::new(table).unwrap();
-    let names: &[&[u8]] = if block == BlockKind::Index {
+    let names: &[&[u8]] = if block == SstableBlockKind::Index {
         &[b"index", b"tli"]
     } else {
         &[b"filter"]
@@ -125,7 +125,7 @@ pub(crate) fn block_offset(table: &Path, block: BlockKind) -> usize {
     usize::try_from(section.pos()).unwrap() + 40
 }
 
-fn get(engine: &DiskEngine, number: u64) -> Result<Option<Bytes>, Unreadable> {
+fn get(engine: &DiskEngine, number: u64) -> Result<Option<Bytes>, UnreadableError> {
     engine.get(Table::Objects, &key(number))
 }
 
@@ -150,7 +150,7 @@ fn memtable_size_can_change_between_restarts() {
             engine.commit(&writes, SyncMode::Later).unwrap();
         }
         let size = |keyspace: &Keyspace| keyspace.tree.active_memtable().size();
-        let size = adapter(&engine).read(size).unwrap();
+        let size = adapter(&engine).read_with_keyspace(size).unwrap();
         assert_eq!(size > 10 * VALUE_BYTES as u64, holds_all, "{size}");
     }
 }
@@ -171,7 +171,7 @@ fn large_store_reclaims_space_only_when_reopen_is_allowed() {
         disk_low_bytes: 0,
         ..options()
     });
-    engine.reader.set_reopen_allowed(false);
+    engine.reader.allow_reopen_for_reclaim(false);
     let before = sstable_dir_bytes(&table);
     let deletes: Vec<Write> = (50..KEYS).map(delete).collect();
     engine.commit(&deletes, SyncMode::Now).unwrap();
@@ -180,7 +180,7 @@ fn large_store_reclaims_space_only_when_reopen_is_allowed() {
     });
     thread::sleep(4 * crate::disk::maintenance::POLL_INTERVAL);
     assert!(sstable_dir_bytes(&table) >= before);
-    engine.reader.set_reopen_allowed(true);
+    engine.reader.allow_reopen_for_reclaim(true);
     wait_until("the files shrink", || {
         sstable_dir_bytes(&table) < before / 2
     });
@@ -198,7 +198,7 @@ fn sampling_reclaims_space_across_many_sstables() {
     };
     let (dir, mut engine, table) = populated_engine(options);
     write_sstable(&mut engine, &versioned_puts(KEYS..MANY, 1));
-    let tables = adapter(&engine).read(|keyspace| {
+    let tables = adapter(&engine).read_with_keyspace(|keyspace| {
         keyspace.tree.major_compact(400_000, 0).unwrap();
         keyspace.tree.table_count()
     });
@@ -313,7 +313,7 @@ fn manual_compaction_repairs_last_block_of_large_filter() {
     };
     compact(&engine, 1);
     let version = adapter(&engine)
-        .read(|keyspace| keyspace.tree.current_version())
+        .read_with_keyspace(|keyspace| keyspace.tree.current_version())
         .unwrap();
     let table = version.iter_tables().next().unwrap();
     assert!(
@@ -343,7 +343,7 @@ fn commits_continue_after_compaction_hits_corrupt_block() {
         engine
             .commit(&versioned_puts(0..1, version), SyncMode::Now)
             .unwrap();
-        drop(adapter(&engine).read(Keyspace::rotate_memtable_and_wait));
+        drop(adapter(&engine).read_with_keyspace(Keyspace::rotate_memtable_and_wait));
     }
     wait_until("a commit has waited for the repair", || {
         engine
@@ -367,8 +367,11 @@ fn waiting_for_hung_read_blocks_no_commits_or_reads() {
     let (mut engine, _) = DiskEngine::open(dir.path(), options()).unwrap();
     let reader = engine.reader();
     let fjall = adapter(&engine);
-    let waits = fjall.read(|_| {
-        let waits = [fjall.read_barrier(), fjall.read_barrier()];
+    let waits = fjall.read_with_keyspace(|_| {
+        let waits = [
+            fjall.watch_current_reads_end(),
+            fjall.watch_current_reads_end(),
+        ];
         engine
             .commit(&[put(1, "new".into())], SyncMode::Now)
             .unwrap();
@@ -432,7 +435,9 @@ fn commits_continue_when_engine_starts_no_compaction() {
     adapter(&engine)
         .reopen(&engine.writer.lock(), 0, || Ok(()))
         .unwrap();
-    let keyspace = adapter(&engine).read(Keyspace::clone).unwrap();
+    let keyspace = adapter(&engine)
+        .read_with_keyspace(Keyspace::clone)
+        .unwrap();
     for version in 0..40 {
         engine
             .commit(&versioned_puts(0..1, version), SyncMode::Later)
@@ -483,7 +488,9 @@ fn multi_bucket_scan_matches_sorted_map() {
                 );
                 match page.items.last() {
                     Some((last, _)) if reverse => bounds.end = last.clone(),
-                    Some((last, _)) => bounds.start = quorate_core::model::key::successor(last),
+                    Some((last, _)) => {
+                        bounds.start = quorate_core::model::key::next_store_key(last)
+                    }
                     None => break,
                 }
             }

@@ -13,7 +13,7 @@ use lsm_tree::{
 
 use super::{
     database::{self, is_corruption},
-    sstable_rewrite::{RewrittenTable, TableFormat},
+    sstable_rewrite::{InheritedSstableProperties, RewrittenTable},
 };
 use crate::{data_directory::DataDirectory, disk::block_loss, options::DiskOptions};
 
@@ -91,7 +91,7 @@ fn reindex(directory: &DataDirectory, table: &Path) -> lsm_tree::Result<()> {
         counted => counted?,
     };
     let is_partitioned = sections.toc().section(b"index").is_some();
-    let format = TableFormat {
+    let format = InheritedSstableProperties {
         id,
         compression,
         is_partitioned,
@@ -104,7 +104,7 @@ fn reindex(directory: &DataDirectory, table: &Path) -> lsm_tree::Result<()> {
         entries,
     )?;
     let saved_as = directory.preserve_corrupt_sstable(table)?;
-    draft.install()?;
+    draft.replace_original_sstable()?;
     block_loss::log_repair(table, &saved_as, 0);
     Ok(())
 }

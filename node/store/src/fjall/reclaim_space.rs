@@ -23,7 +23,7 @@ use std::{
 use fjall::{AbstractTree as _, Keyspace};
 use lsm_tree::{InternalValue, SeqNo, Table, TableId};
 
-use super::{adapter::FjallAdapter, database::WORKERS, sstable_rewrite::RewrittenTable};
+use super::{adapter::FjallAdapter, database::BACKGROUND_THREADS, sstable_rewrite::RewrittenTable};
 use crate::{
     data_directory::free_bytes,
     disk::{maintenance::POLL_INTERVAL, writer::SharedWriter},
@@ -35,19 +35,19 @@ const WAIT_FOR_READERS_MS: u32 = 5_000;
 /// To estimate an SSTable's reclaimable space, one entry is checked for every so many bytes.
 const BYTES_PER_SAMPLED_ENTRY: u64 = 8 << 10;
 /// The longest wait for the memtable to be written.
-const FLUSH_WAIT: Duration = Duration::from_secs(10);
+const MEMTABLE_FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 
 type SpaceResult<T> = Result<T, Box<dyn Error>>;
 
 /// The size of one SSTable, and an estimate of its dead bytes: overwritten or deleted values.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct TableUsage {
+pub(super) struct SstableSpaceUsage {
     id: TableId,
     pub(super) bytes: u64,
     pub(super) dead_bytes: u64,
 }
 
-impl TableUsage {
+impl SstableSpaceUsage {
     const fn live_bytes(&self) -> u64 {
         self.bytes - self.dead_bytes
     }
@@ -70,7 +70,7 @@ impl SpaceReclaimer<'_> {
         &self,
         tables_max: usize,
         round: usize,
-    ) -> SpaceResult<Vec<TableUsage>> {
+    ) -> SpaceResult<Vec<SstableSpaceUsage>> {
         let keyspace = self.keyspace()?;
         let version = keyspace.tree.current_version();
         let step = version.table_count().div_ceil(tables_max).max(1);
@@ -82,14 +82,18 @@ impl SpaceReclaimer<'_> {
         let mut usages = Vec::new();
         for table in &tables {
             self.report_progress(0, usages.len(), tables.len())?;
-            usages.push(estimate_usage(&keyspace, table)?);
+            usages.push(estimate_sstable_dead_bytes(&keyspace, table)?);
         }
         Ok(usages)
     }
 
     /// Removes overwritten and deleted values from the measured SSTables, or from all of a small store. A
     /// single SSTable is rewritten only if they make up more than 1/`divisor` of it.
-    pub(super) fn reclaim(&self, mut usages: Vec<TableUsage>, divisor: u64) -> SpaceResult<()> {
+    pub(super) fn reclaim(
+        &self,
+        mut usages: Vec<SstableSpaceUsage>,
+        divisor: u64,
+    ) -> SpaceResult<()> {
         let dead: u64 = usages.iter().map(|usage| usage.dead_bytes).sum();
         let live = self.keyspace()?.disk_space().saturating_sub(dead);
         let options = self.fjall.options;
@@ -101,7 +105,7 @@ impl SpaceReclaimer<'_> {
         usages.retain(|usage| usage.dead_bytes > usage.bytes / divisor);
         // Rewrite SSTables with little live data first: their copies fit on a nearly full disk, and free
         // space for the others.
-        usages.sort_by_key(TableUsage::live_bytes);
+        usages.sort_by_key(SstableSpaceUsage::live_bytes);
         let mut done = 0;
         while done < usages.len() {
             let drafts = self.rewrite_next_tables(&usages, &mut done)?;
@@ -115,8 +119,12 @@ impl SpaceReclaimer<'_> {
             // Sync first: once the old values are gone, a power cut must not lose the entries that
             // replaced them.
             writer.flush()?;
-            let install = || drafts.into_iter().try_for_each(RewrittenTable::install);
-            self.fjall.reopen(&writer, WORKERS, install)?;
+            let install = || {
+                drafts
+                    .into_iter()
+                    .try_for_each(RewrittenTable::replace_original_sstable)
+            };
+            self.fjall.reopen(&writer, BACKGROUND_THREADS, install)?;
         }
         Ok(())
     }
@@ -137,7 +145,7 @@ impl SpaceReclaimer<'_> {
         let keyspace = self.keyspace()?;
         keyspace.rotate_memtable()?;
         let began = Instant::now();
-        while keyspace.sealed_memtable_count() > 0 && began.elapsed() < FLUSH_WAIT {
+        while keyspace.sealed_memtable_count() > 0 && began.elapsed() < MEMTABLE_FLUSH_TIMEOUT {
             self.report_progress(50, 0, 1)?;
             thread::sleep(Duration::from_millis(10));
         }
@@ -151,7 +159,7 @@ impl SpaceReclaimer<'_> {
     /// the copies take half of the free disk space.
     fn rewrite_next_tables(
         &self,
-        usages: &[TableUsage],
+        usages: &[SstableSpaceUsage],
         done: &mut usize,
     ) -> SpaceResult<Vec<RewrittenTable>> {
         let keyspace = self.keyspace()?;
@@ -176,8 +184,9 @@ impl SpaceReclaimer<'_> {
             let version = keyspace.tree.current_version();
             // Another compaction may have removed the table since.
             if let Some(table) = version.iter_tables().find(|table| table.id() == usage.id) {
-                let live =
-                    |entry: InternalValue| Ok((!is_dead(&keyspace, &entry)?).then_some(entry));
+                let live = |entry: InternalValue| {
+                    Ok((!is_overwritten_or_deleted(&keyspace, &entry)?).then_some(entry))
+                };
                 let entries = table
                     .scan()?
                     .filter_map(|entry| entry.and_then(live).transpose());
@@ -204,7 +213,7 @@ impl SpaceReclaimer<'_> {
         let writer = self.writer.lock();
         let (db, _) = self.fjall.database_and_keyspace()?;
         let oldest = db.visible_seqno();
-        let have_ended = self.fjall.read_barrier();
+        let have_ended = self.fjall.watch_current_reads_end();
         // Release the writer while waiting, so that a hung read does not block commits.
         drop(writer);
         for _ in 0..WAIT_FOR_READERS_MS {
@@ -221,7 +230,10 @@ impl SpaceReclaimer<'_> {
     }
 }
 
-fn estimate_usage(keyspace: &Keyspace, table: &Table) -> lsm_tree::Result<TableUsage> {
+fn estimate_sstable_dead_bytes(
+    keyspace: &Keyspace,
+    table: &Table,
+) -> lsm_tree::Result<SstableSpaceUsage> {
     let mut read = 0;
     let mut dead = 0;
     for entry in table.scan()? {
@@ -229,12 +241,12 @@ fn estimate_usage(keyspace: &Keyspace, table: &Table) -> lsm_tree::Result<TableU
         let before = read / BYTES_PER_SAMPLED_ENTRY;
         read += (entry.key.user_key.len() + entry.value.len()) as u64;
         let samples = read / BYTES_PER_SAMPLED_ENTRY - before;
-        if samples > 0 && is_dead(keyspace, &entry)? {
+        if samples > 0 && is_overwritten_or_deleted(keyspace, &entry)? {
             dead += samples;
         }
     }
     let bytes = table.metadata.file_size;
-    Ok(TableUsage {
+    Ok(SstableSpaceUsage {
         id: table.id(),
         bytes,
         dead_bytes: bytes * dead / (read / BYTES_PER_SAMPLED_ENTRY).max(1),
@@ -242,7 +254,7 @@ fn estimate_usage(keyspace: &Keyspace, table: &Table) -> lsm_tree::Result<TableU
 }
 
 /// True for a value that has been replaced or deleted.
-fn is_dead(keyspace: &Keyspace, entry: &InternalValue) -> lsm_tree::Result<bool> {
+fn is_overwritten_or_deleted(keyspace: &Keyspace, entry: &InternalValue) -> lsm_tree::Result<bool> {
     if entry.is_tombstone() {
         return Ok(false);
     }

@@ -12,11 +12,11 @@ use std::{
 use bytes::Bytes;
 use fjall::{AbstractTree as _, Keyspace};
 use lsm_tree::{InternalValue, SeqNo, Table as File, table::filter::standard_bloom::Builder};
-use quorate_core::{model::key::successor, storage::Write};
+use quorate_core::{model::key::next_store_key, storage::Write};
 
 use super::{
     adapter::FjallAdapter,
-    database::{WORKERS, is_invalid_file},
+    database::{BACKGROUND_THREADS, is_invalid_file},
     sstable_rewrite::RewrittenTable,
 };
 use crate::disk::{
@@ -29,7 +29,7 @@ use crate::disk::{
 };
 
 /// What is wrong with an SSTable.
-struct CorruptTable {
+struct SstableCorruption {
     file: PathBuf,
     lost: Vec<KeyRange>,
     bad_sectors: Option<BadSectors>,
@@ -58,8 +58,8 @@ pub(super) fn repair(
     if verify_table(&file, suspect).is_ok() {
         return Ok(false);
     }
-    let (draft, lost) = copy_readable(&drafts, &file, bad_sectors.is_some())?;
-    let corruption = CorruptTable {
+    let (draft, lost) = copy_readable_entries(&drafts, &file, bad_sectors.is_some())?;
+    let corruption = SstableCorruption {
         file: draft.original.clone(),
         lost,
         bad_sectors,
@@ -78,9 +78,9 @@ pub(super) fn repair(
             .directory
             .preserve_corrupt_sstable(&corruption.file)?)
     });
-    fjall.reopen(&writer, WORKERS, || {
+    fjall.reopen(&writer, BACKGROUND_THREADS, || {
         if saved_as.is_ok() {
-            draft.install()
+            draft.replace_original_sstable()
         } else {
             Ok(())
         }
@@ -96,9 +96,9 @@ fn find_failing_table(fjall: &FjallAdapter, suspect: &[u8]) -> Result<Option<Fil
     let mut files: Vec<&File> = version.iter_tables().collect();
     files.sort_by_key(|file| !file.metadata.key_range.contains_key(suspect));
     for file in files {
-        fjall.queue.check_running()?;
+        fjall.queue.check_not_closing_or_failed()?;
         if let Err(error) = verify_table(file, suspect) {
-            return if is_data_loss(&error, true) {
+            return if is_permanent_loss_error(&error, true) {
                 Ok(Some(file.clone()))
             } else {
                 Err(error.into())
@@ -120,7 +120,7 @@ fn verify_table(file: &File, suspect: &[u8]) -> lsm_tree::Result<()> {
 }
 
 /// Returns whether the error means that part of a file is permanently lost.
-pub(super) fn is_data_loss(error: &lsm_tree::Error, has_bad_sectors: bool) -> bool {
+pub(super) fn is_permanent_loss_error(error: &lsm_tree::Error, has_bad_sectors: bool) -> bool {
     let lsm_tree::Error::Io(error) = error else {
         return true;
     };
@@ -128,7 +128,7 @@ pub(super) fn is_data_loss(error: &lsm_tree::Error, has_bad_sectors: bool) -> bo
 }
 
 /// Copies the readable entries of a corrupt SSTable. Returns the copy, and the unreadable key ranges.
-fn copy_readable(
+fn copy_readable_entries(
     drafts: &Path,
     file: &File,
     has_bad_sectors: bool,
@@ -139,7 +139,7 @@ fn copy_readable(
         .and_then(|entries| RewrittenTable::write(drafts, file, entries))
     {
         Ok(draft) => return Ok((draft, Vec::new())),
-        Err(error) if is_data_loss(&error, has_bad_sectors) => {}
+        Err(error) if is_permanent_loss_error(&error, has_bad_sectors) => {}
         Err(error) => return Err(error.into()),
     }
     let mut lost = Vec::new();
@@ -169,15 +169,15 @@ fn readable_entries(
                 if mem::take(&mut is_in_loss)
                     && let Some(range) = lost.last_mut()
                 {
-                    range.end = successor(&previous).into();
+                    range.end = next_store_key(&previous).into();
                 }
                 true
             }
             Err(error) => {
                 if !mem::replace(&mut is_in_loss, true) {
-                    lost.push(previous.to_vec()..successor(keys.max()).into());
+                    lost.push(previous.to_vec()..next_store_key(keys.max()).into());
                 }
-                !is_data_loss(error, has_bad_sectors)
+                !is_permanent_loss_error(error, has_bad_sectors)
             }
         })
 }
@@ -187,7 +187,7 @@ fn iterator_steps_max(file: &File) -> usize {
     usize::try_from(file.metadata.item_count + file.metadata.data_block_count).unwrap_or(usize::MAX)
 }
 
-impl CorruptTable {
+impl SstableCorruption {
     /// Fails unless the same blocks are still unreadable. The loss is recorded correctly only if they are.
     fn check_still_unreadable(&self, keyspace: &Keyspace) -> Result<(), RepairError> {
         let mut lost = Vec::new();
@@ -214,15 +214,15 @@ impl CorruptTable {
 fn record_data_loss(
     fjall: &FjallAdapter,
     writer: &mut Writer,
-    corruption: &CorruptTable,
+    corruption: &SstableCorruption,
 ) -> Result<(), RepairError> {
-    let CorruptTable { file, lost, .. } = corruption;
+    let SstableCorruption { file, lost, .. } = corruption;
     let (keyspace, view) = (fjall.database_and_keyspace()?.1, fjall.read_view());
     let mut batch = Vec::new();
     for range in lost {
         for entry in possibly_overwritten_values(&keyspace, writer.directory.path(), file, range)? {
             let value = Bytes::copy_from_slice(&entry.value);
-            batch.extend(block_loss::invalidate_row(
+            batch.extend(block_loss::writes_invalidating_stale_row(
                 &*view,
                 &entry.key.user_key,
                 &value,
@@ -257,7 +257,7 @@ fn possibly_overwritten_values(
             .filter_map(|entry| entry.map_err(|error| failure = Some(error)).ok())
             .collect();
         if let Some(error) = failure.filter(|_| *file.path != corrupt) {
-            if !is_data_loss(&error, BadSectors::find(dir, &file.path)?.is_some()) {
+            if !is_permanent_loss_error(&error, BadSectors::find(dir, &file.path)?.is_some()) {
                 return Err(error.into());
             }
             // If only its index is corrupt, this file will keep all its entries.

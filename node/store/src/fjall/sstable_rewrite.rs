@@ -27,7 +27,7 @@ pub(super) struct RewrittenTable {
 
 /// The properties that a copy takes over from its SSTable.
 #[derive(Clone, Copy)]
-pub(super) struct TableFormat {
+pub(super) struct InheritedSstableProperties {
     pub(super) id: TableId,
     pub(super) compression: CompressionType,
     pub(super) is_partitioned: bool,
@@ -41,7 +41,7 @@ impl RewrittenTable {
         table: &Table,
         entries: impl Iterator<Item = lsm_tree::Result<InternalValue>>,
     ) -> lsm_tree::Result<Self> {
-        let format = TableFormat {
+        let format = InheritedSstableProperties {
             id: table.id(),
             compression: table.metadata.data_block_compression,
             is_partitioned: table.regions.index.is_some(),
@@ -61,7 +61,7 @@ impl RewrittenTable {
     pub(super) fn write_with_format(
         drafts: &Path,
         original: &Path,
-        format: TableFormat,
+        format: InheritedSstableProperties,
         entries: impl Iterator<Item = lsm_tree::Result<InternalValue>>,
     ) -> lsm_tree::Result<Self> {
         fs::create_dir_all(drafts)?;
@@ -83,7 +83,7 @@ impl RewrittenTable {
 
     /// Renames this copy over the original SSTable, unless a compaction has removed the original since.
     /// The database must be closed.
-    pub(super) fn install(self) -> io::Result<()> {
+    pub(super) fn replace_original_sstable(self) -> io::Result<()> {
         if self.original.try_exists()? {
             self.path.persist(&self.original)?;
             self.original

@@ -72,7 +72,7 @@ pub(super) fn scan_stop_key(
 mod tests {
     use bytes::Bytes;
     use quorate_core::{
-        model::key::successor,
+        model::key::next_store_key,
         storage::{ScanBounds, Table},
     };
 
@@ -116,7 +116,7 @@ mod tests {
             if reverse {
                 bounds.end = last.clone();
             } else {
-                bounds.start = successor(last);
+                bounds.start = next_store_key(last);
             }
         }
     }

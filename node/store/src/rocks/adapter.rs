@@ -22,17 +22,19 @@ use crate::{
     data_directory::DataDirectory,
     disk::{
         deleted_wal_detector::DeletedWalDetector,
-        engine_adapter::{CommitBatch, EngineAdapter, EngineView, ReadError, read_commit_number},
+        engine_adapter::{
+            CommitBatch, EngineAdapter, EngineReadView, ReadError, read_commit_number,
+        },
         key_layout::LAST_COMMIT_NUMBER_KEY,
-        maintenance::{MaintenanceQueue, WriteError},
-        statistics::{Statistics, WriteStalls},
+        maintenance::{SharedMaintenanceState, WriteError},
+        statistics::{Statistics, WriteStallTracker},
     },
     engine::{CommitError, SyncMode},
     options::{DiskOptions, MIB},
 };
 
 /// How often the writer checks whether a write stop has ended.
-const WRITE_STOP_POLL: Duration = Duration::from_millis(2);
+const WRITE_STALL_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The RocksDB database of a store, which the maintenance thread may close and reopen.
 pub(super) struct RocksAdapter {
@@ -45,8 +47,8 @@ pub(super) struct RocksAdapter {
     pub(super) dir: PathBuf,
     pub(super) engine_dir: PathBuf,
     pub(super) options: DiskOptions,
-    pub(super) queue: MaintenanceQueue,
-    pub(super) stalls: WriteStalls,
+    pub(super) queue: SharedMaintenanceState,
+    pub(super) stalls: WriteStallTracker,
 }
 
 impl RocksAdapter {
@@ -61,8 +63,8 @@ impl RocksAdapter {
             dir: directory.path().to_owned(),
             engine_dir,
             options,
-            queue: MaintenanceQueue::default(),
-            stalls: WriteStalls::default(),
+            queue: SharedMaintenanceState::default(),
+            stalls: WriteStallTracker::default(),
         }
     }
 
@@ -102,7 +104,7 @@ impl RocksAdapter {
         self.replace_deleted_wal();
         let old = self.replace_database(Database::Closed);
         while old.db().is_ok_and(|db| Arc::strong_count(db) > 1) {
-            thread::sleep(WRITE_STOP_POLL);
+            thread::sleep(WRITE_STALL_POLL_INTERVAL);
         }
     }
 
@@ -122,7 +124,7 @@ impl RocksAdapter {
     /// The caller must prevent concurrent commits.
     pub(super) fn reopen(&self) -> Result<(), ReadError> {
         self.queue
-            .check_running()
+            .check_not_closing_or_failed()
             .map_err(|error| ReadError::Io(error.to_string()))?;
         self.close_database();
         let opened = Database::open(&self.engine_dir, self.options).and_then(|database| {
@@ -194,7 +196,7 @@ impl RocksAdapter {
                 if self.int_property("background-errors") > errors {
                     return Err(WriteError::Error(CommitError::Full));
                 }
-                thread::sleep(WRITE_STOP_POLL);
+                thread::sleep(WRITE_STALL_POLL_INTERVAL);
             }
             options.set_no_slowdown(false);
             let outcome = self.writable_db()?.write_opt(build(), &options);
@@ -262,7 +264,7 @@ impl RocksAdapter {
 }
 
 impl EngineAdapter for RocksAdapter {
-    fn read_view(&self) -> Box<dyn EngineView + '_> {
+    fn read_view(&self) -> Box<dyn EngineReadView + '_> {
         Box::new(self.database())
     }
 
@@ -294,7 +296,8 @@ impl EngineAdapter for RocksAdapter {
             .estimate_freed_bytes(&*self.writable_db()?, batch);
         self.write_batch_blocking(build, persist)?;
         self.last_commit.store(batch.sequence, Ordering::Relaxed);
-        self.lock_garbage_estimate().record_batch(freed, bytes);
+        self.lock_garbage_estimate()
+            .count_applied_batch(freed, bytes);
         Ok(())
     }
 
@@ -330,7 +333,7 @@ impl EngineAdapter for RocksAdapter {
         }
     }
 
-    fn maintenance_queue(&self) -> &MaintenanceQueue {
+    fn maintenance_queue(&self) -> &SharedMaintenanceState {
         &self.queue
     }
 

@@ -5,15 +5,15 @@
 
 use std::{array, iter};
 
-use quorate_core::model::key::successor;
+use quorate_core::model::key::next_store_key;
 
 use super::error_class::block_named_in_error;
 use crate::disk::{
-    engine_adapter::{EngineView, Entry, ReadError},
+    engine_adapter::{EngineReadView, Entry, ReadError},
     key_layout::KeyRange,
 };
 
-pub(super) enum ScanItem {
+pub(super) enum RowOrUnreadableRange {
     /// A row with its current value.
     Row(Entry),
     /// A key range that cannot be listed.
@@ -21,10 +21,10 @@ pub(super) enum ScanItem {
 }
 
 /// Returns the rows and the unreadable parts of a key range, in ascending order.
-pub(super) fn scan_items(
-    view: &dyn EngineView,
+pub(super) fn scan_skipping_corrupt_blocks(
+    view: &dyn EngineReadView,
     mut remaining: KeyRange,
-) -> impl Iterator<Item = ScanItem> {
+) -> impl Iterator<Item = RowOrUnreadableRange> {
     let mut open = None;
     iter::from_fn(move || {
         loop {
@@ -34,8 +34,8 @@ pub(super) fn scan_items(
                 .next()?
             {
                 Ok(entry) => {
-                    remaining.start = successor(&entry.0).into();
-                    return Some(ScanItem::Row(entry));
+                    remaining.start = next_store_key(&entry.0).into();
+                    return Some(RowOrUnreadableRange::Row(entry));
                 }
                 // The block may have only older versions of the last row, so try a seek first.
                 Err(_) if !is_seek => open = None,
@@ -44,7 +44,7 @@ pub(super) fn scan_items(
                     let block = remaining.start.clone()
                         ..first_key_after_corrupt_block(view, &remaining, &error);
                     remaining.start.clone_from(&block.end);
-                    return Some(ScanItem::Unreadable(block, error));
+                    return Some(RowOrUnreadableRange::Unreadable(block, error));
                 }
             }
         }
@@ -52,20 +52,23 @@ pub(super) fn scan_items(
 }
 
 /// Returns the error of a seek to the start of `range`, if there is one.
-pub(super) fn seek_error(view: &dyn EngineView, range: KeyRange) -> Option<ReadError> {
+pub(super) fn probe_seek_for_error(
+    view: &dyn EngineReadView,
+    range: KeyRange,
+) -> Option<ReadError> {
     view.range(range, false).next()?.err()
 }
 
 /// Returns the first key in `range` beyond the block that has caused `error` at the start of the range.
 fn first_key_after_corrupt_block(
-    view: &dyn EngineView,
+    view: &dyn EngineReadView,
     range: &KeyRange,
     error: &ReadError,
 ) -> Vec<u8> {
     let error = error.to_string();
     let is_before_end = |key: Vec<u8>| {
         key <= range.start
-            || seek_error(view, key..range.end.clone()).is_some_and(|other| {
+            || probe_seek_for_error(view, key..range.end.clone()).is_some_and(|other| {
                 block_named_in_error(&other.to_string()) == block_named_in_error(&error)
             })
     };

@@ -8,7 +8,7 @@ use rocksdb::{DB, LiveFile, ReadOptions};
 use super::settings;
 use crate::{
     disk::{
-        engine_adapter::{EngineView, Entries, ReadError},
+        engine_adapter::{EngineReadView, Entries, ReadError},
         key_layout::KeyRange,
     },
     options::DiskOptions,
@@ -77,7 +77,7 @@ pub(super) fn file_number(file: &LiveFile) -> u64 {
     file.name.trim_end_matches(".sst").parse().unwrap_or(0)
 }
 
-impl EngineView for Database {
+impl EngineReadView for Database {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, ReadError> {
         Ok(self
             .db()?

@@ -83,7 +83,7 @@ pub(super) fn block_named_in_error(message: &str) -> (Option<&str>, Option<&str>
 }
 
 /// Returns the name of the engine's file for which RocksDB reports `EIO`.
-pub(super) fn unreadable_file(message: &str) -> Option<&str> {
+pub(super) fn file_named_in_eio_error(message: &str) -> Option<&str> {
     let (_, rest) = message
         .split_once("IO error: ")?
         .1
@@ -98,7 +98,7 @@ mod tests {
     #[test]
     fn unreadable_file_name_is_parsed_from_error() {
         let wal = "/d/engine: IO error: While reading: /d/engine/000008.log: I/O error";
-        assert_eq!(unreadable_file(wal), Some("000008.log"));
+        assert_eq!(file_named_in_eio_error(wal), Some("000008.log"));
     }
 
     #[test]

@@ -10,7 +10,7 @@ use rand_pcg::Pcg64Mcg;
 use crate::{
     CommitError, DiskEngine, DiskOptions, Engine as _, EngineKind, SyncMode,
     conformance::{
-        child_process::{DISK_BYTES, rerun_on_small_disk},
+        child_process::{SMALL_TMPFS_BYTES, rerun_on_small_disk},
         support::{compact, wait_until},
     },
 };
@@ -101,7 +101,7 @@ fn commits_resume_after_enospc_in_wal_flush_or_compaction() {
             if matches!(victim, "new log" | "flush") {
                 put(&mut engine, 0, value(0));
             }
-            fs::write(&ballast, vec![0; DISK_BYTES]).unwrap_err();
+            fs::write(&ballast, vec![0; SMALL_TMPFS_BYTES]).unwrap_err();
             if victim == "flush" {
                 // Leave enough space for the header of the next WAL.
                 let length = usize::try_from(ballast.metadata().unwrap().len()).unwrap();

@@ -17,7 +17,7 @@ const TOMBSTONE_BYTES_MAX: usize = 512;
 /// This many changes after each garbage check are all measured, because a few deletes may free large values.
 const CHANGES_BEFORE_SAMPLING: u64 = 512;
 /// Beyond `CHANGES_BEFORE_SAMPLING`, one change in this many is measured.
-const SAMPLE_STEP: u64 = 64;
+const CHANGES_PER_SAMPLE: u64 = 64;
 
 /// The file in the engine's folder that holds the estimate. If it is lost, space comes back with ordinary
 /// compactions, at the latest after RocksDB's 30 days.
@@ -26,7 +26,7 @@ const ESTIMATE_FILE: &str = "GARBAGE";
 /// An estimate of the bytes that compactions would free.
 pub(super) struct GarbageEstimate {
     /// By the key prefix of a table or bucket.
-    pub(super) by_prefix: BTreeMap<Vec<u8>, GarbageSpan>,
+    pub(super) by_prefix: BTreeMap<Vec<u8>, KeyRangeGarbage>,
     /// The number of deletes and tombstone-sized writes since the last garbage check.
     pub(super) changes: u64,
     /// The bytes written since the last garbage check.
@@ -37,13 +37,13 @@ pub(super) struct GarbageEstimate {
 /// A key range, and the uncompressed bytes of garbage in it. Dropping a bucket deletes keys in order, so
 /// tracking the range avoids compacting keys that have not been deleted yet.
 #[derive(Clone, PartialEq, Eq)]
-pub(super) struct GarbageSpan {
+pub(super) struct KeyRangeGarbage {
     pub(super) first: Vec<u8>,
     pub(super) last: Vec<u8>,
     pub(super) dead_bytes: u64,
 }
 
-impl GarbageSpan {
+impl KeyRangeGarbage {
     pub(super) fn whole_keyspace(dead_bytes: u64) -> Self {
         Self {
             first: Vec::new(),
@@ -58,7 +58,7 @@ impl GarbageSpan {
 }
 
 /// Saves the spans of an estimate in the folder `engine`. Returns false after an error.
-pub(super) fn save(engine: &Path, spans: &[GarbageSpan]) -> bool {
+pub(super) fn save(engine: &Path, spans: &[KeyRangeGarbage]) -> bool {
     let spans: Vec<_> = spans
         .iter()
         .map(|span| (&span.first, &span.last, span.dead_bytes))
@@ -79,7 +79,7 @@ impl GarbageEstimate {
         let bytes = fs::read(engine.join(ESTIMATE_FILE)).unwrap_or_default();
         let spans: Vec<(Vec<u8>, Vec<u8>, u64)> = rmp_serde::from_slice(&bytes).unwrap_or_default();
         for (first, last, dead_bytes) in spans {
-            garbage.add_span(&GarbageSpan {
+            garbage.add_span(&KeyRangeGarbage {
                 first,
                 last,
                 dead_bytes,
@@ -88,11 +88,11 @@ impl GarbageEstimate {
         garbage
     }
 
-    pub(super) fn spans(&self) -> Vec<GarbageSpan> {
+    pub(super) fn spans(&self) -> Vec<KeyRangeGarbage> {
         self.by_prefix.values().cloned().collect()
     }
 
-    pub(super) fn add_span(&mut self, span: &GarbageSpan) {
+    pub(super) fn add_span(&mut self, span: &KeyRangeGarbage) {
         self.add_dead_bytes(&span.first, span.dead_bytes);
         self.add_dead_bytes(&span.last, 0);
     }
@@ -112,7 +112,7 @@ impl GarbageEstimate {
             let step = if self.changes <= CHANGES_BEFORE_SAMPLING {
                 1
             } else {
-                SAMPLE_STEP
+                CHANGES_PER_SAMPLE
             };
             // An error only makes the estimate too low.
             if self.random.next_u64().is_multiple_of(step)
@@ -129,7 +129,7 @@ impl GarbageEstimate {
     }
 
     /// Counts a batch of `written` bytes that has been applied.
-    pub(super) fn record_batch(&mut self, freed: Vec<(&[u8], u64)>, written: usize) {
+    pub(super) fn count_applied_batch(&mut self, freed: Vec<(&[u8], u64)>, written: usize) {
         self.written_bytes += written as u64;
         for (key, bytes) in freed {
             self.add_dead_bytes(key, bytes);
@@ -138,11 +138,14 @@ impl GarbageEstimate {
 
     fn add_dead_bytes(&mut self, key: &[u8], dead_bytes: u64) {
         let prefix = key[..key.len() - engine_key_to_store_key(key).len()].to_vec();
-        let span = self.by_prefix.entry(prefix).or_insert_with(|| GarbageSpan {
-            first: key.to_vec(),
-            last: key.to_vec(),
-            dead_bytes: 0,
-        });
+        let span = self
+            .by_prefix
+            .entry(prefix)
+            .or_insert_with(|| KeyRangeGarbage {
+                first: key.to_vec(),
+                last: key.to_vec(),
+                dead_bytes: 0,
+            });
         span.dead_bytes += dead_bytes;
         if *key < *span.first {
             key.clone_into(&mut span.first);

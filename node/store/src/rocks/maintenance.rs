@@ -7,7 +7,7 @@ use rocksdb::{BottommostLevelCompaction, CompactOptions};
 
 use super::{
     adapter::RocksAdapter,
-    garbage_estimate::{self, GarbageSpan},
+    garbage_estimate::{self, KeyRangeGarbage},
     repair::repair,
     settings::memtable_bytes,
 };
@@ -68,7 +68,7 @@ pub(super) fn run(rocks: &RocksAdapter, writer: &SharedWriter) {
                 Err(error) => drop(rocks.on_write_error("reopening", &error.to_string())),
             }
         } else if let Some(completed_request) = request_seq {
-            let failure = reclaim(rocks, GarbageSpan::whole_keyspace(0))
+            let failure = compact_and_clear_estimate(rocks, KeyRangeGarbage::whole_keyspace(0))
                 .err()
                 .map(|error| error.to_string());
             let mut state = rocks.queue.lock_state();
@@ -85,10 +85,10 @@ pub(super) fn run(rocks: &RocksAdapter, writer: &SharedWriter) {
             && !needs_repair
             && let Some(span) = choose_range_to_compact(rocks).or_else(|| {
                 (is_disk_low(rocks) && mem::take(&mut has_unknown_garbage))
-                    .then(|| GarbageSpan::whole_keyspace(0))
+                    .then(|| KeyRangeGarbage::whole_keyspace(0))
             })
         {
-            match reclaim(rocks, span) {
+            match compact_and_clear_estimate(rocks, span) {
                 Err(error) if !rocks.queue.lock_state().must_interrupt_compaction() => {
                     tracing::warn!(%error, "the store cannot reclaim disk space");
                 }
@@ -108,7 +108,7 @@ fn is_disk_low(rocks: &RocksAdapter) -> bool {
 }
 
 /// Returns the span that is most worth compacting, if any is.
-fn choose_range_to_compact(rocks: &RocksAdapter) -> Option<GarbageSpan> {
+fn choose_range_to_compact(rocks: &RocksAdapter) -> Option<KeyRangeGarbage> {
     let mut garbage = rocks.lock_garbage_estimate();
     garbage.changes = 0;
     let is_busy = mem::take(&mut garbage.written_bytes) >= rocks.options.memtable_bytes_max;
@@ -116,13 +116,13 @@ fn choose_range_to_compact(rocks: &RocksAdapter) -> Option<GarbageSpan> {
     drop(garbage);
     candidates.sort_by_key(|span| std::cmp::Reverse(span.dead_bytes));
     // Also consider the whole store: many small buckets may be worth compacting only together.
-    candidates.push(GarbageSpan::whole_keyspace(
+    candidates.push(KeyRangeGarbage::whole_keyspace(
         candidates.iter().map(|span| span.dead_bytes).sum(),
     ));
     let ReclaimThreshold { bytes_min, divisor } =
         ReclaimThreshold::new(is_disk_low(rocks), is_busy);
     let db = rocks.writable_db().ok()?;
-    let cost = |span: &GarbageSpan| {
+    let cost = |span: &KeyRangeGarbage| {
         let sizes = db.get_approximate_sizes(&[rocksdb::Range::new(&span.first, &span.last)]);
         sizes.iter().sum::<u64>().max(rocks.compaction_headroom())
     };
@@ -132,9 +132,13 @@ fn choose_range_to_compact(rocks: &RocksAdapter) -> Option<GarbageSpan> {
 }
 
 /// Compacts a key range and, on success, removes it from the garbage estimate.
-fn reclaim(rocks: &RocksAdapter, mut span: GarbageSpan) -> Result<(), Box<dyn Error>> {
-    let overlaps =
-        |_: &Vec<u8>, other: &mut GarbageSpan| span.first <= other.last && other.first <= span.last;
+fn compact_and_clear_estimate(
+    rocks: &RocksAdapter,
+    mut span: KeyRangeGarbage,
+) -> Result<(), Box<dyn Error>> {
+    let overlaps = |_: &Vec<u8>, other: &mut KeyRangeGarbage| {
+        span.first <= other.last && other.first <= span.last
+    };
     let taken: Vec<_> = rocks
         .lock_garbage_estimate()
         .by_prefix
@@ -145,7 +149,7 @@ fn reclaim(rocks: &RocksAdapter, mut span: GarbageSpan) -> Result<(), Box<dyn Er
         span.first = span.first.min(grown.first.clone());
         span.last = span.last.max(grown.last.clone());
     }
-    compact(rocks, span).inspect_err(|_| {
+    compact_key_range(rocks, span).inspect_err(|_| {
         let mut garbage = rocks.lock_garbage_estimate();
         for (_, span) in taken {
             garbage.add_span(&span);
@@ -154,7 +158,7 @@ fn reclaim(rocks: &RocksAdapter, mut span: GarbageSpan) -> Result<(), Box<dyn Er
 }
 
 /// Compacts a span down to the last level. Writes and other compactions continue.
-fn compact(rocks: &RocksAdapter, span: GarbageSpan) -> Result<(), Box<dyn Error>> {
+fn compact_key_range(rocks: &RocksAdapter, span: KeyRangeGarbage) -> Result<(), Box<dyn Error>> {
     let db = rocks.writable_db()?;
     let starts = db
         .live_files()?

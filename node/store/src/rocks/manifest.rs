@@ -17,8 +17,8 @@ use super::database::file_number;
 const BLOCK_BYTES: usize = 32 << 10;
 const HEADER_BYTES: usize = 7;
 /// The kinds of records that hold a whole edit, and the last part of one.
-const RECORD_FULL: u8 = 1;
-const RECORD_LAST: u8 = 4;
+const RECORD_TYPE_FULL: u8 = 1;
+const RECORD_TYPE_LAST_FRAGMENT: u8 = 4;
 /// The tag of an edit that removes a file. The level and the file number follow.
 const TAG_DELETED_FILE: u64 = 6;
 const CRC_MASK_DELTA: u32 = 0xa282_ead8;
@@ -29,7 +29,7 @@ pub(super) fn remove_tables(engine: &Path, files: &[LiveFile]) -> io::Result<()>
     let mut log = fs::read(&path)?;
     log.truncate(intact_log_len(&log));
     for file in files {
-        let mut body = vec![RECORD_FULL];
+        let mut body = vec![RECORD_TYPE_FULL];
         for number in [
             TAG_DELETED_FILE,
             file.level.unsigned_abs().into(),
@@ -63,7 +63,7 @@ pub(super) fn create_for_single_sstable(engine: &Path, number: u64, bytes: u64) 
         &bound(0x7f),
         &[0, SEQUENCE_MAX],
     ];
-    let mut body = vec![RECORD_FULL];
+    let mut body = vec![RECORD_TYPE_FULL];
     for number in fields.concat() {
         put_varint(&mut body, number);
     }
@@ -91,7 +91,7 @@ fn intact_log_len(log: &[u8]) -> usize {
         let mut end = 0;
         while let Some(&[.., low, high, kind]) = block.get(end..end + HEADER_BYTES) {
             end += HEADER_BYTES + usize::from(u16::from_le_bytes([low, high]));
-            if end <= block.len() && matches!(kind, RECORD_FULL | RECORD_LAST) {
+            if end <= block.len() && matches!(kind, RECORD_TYPE_FULL | RECORD_TYPE_LAST_FRAGMENT) {
                 complete = start + end;
             }
         }

@@ -12,12 +12,12 @@
 
 use std::{fs, mem, path::Path};
 
-use quorate_core::{model::key::successor, storage::Write};
+use quorate_core::{model::key::next_store_key, storage::Write};
 use rocksdb::{DB, LiveFile, WriteBatch};
 
 use super::{
     adapter::RocksAdapter,
-    corruption_tolerant_scan::{self, ScanItem},
+    corruption_tolerant_scan::{self, RowOrUnreadableRange},
     database::{COMMIT_COUNT_KEY, Database},
     error_class::{ErrorClass, sstable_named_in_error},
     manifest, settings,
@@ -27,7 +27,7 @@ use crate::{
     disk::{
         bad_sectors::BadSectors,
         block_loss,
-        engine_adapter::{EngineView as _, Entries, Entry, ReadError},
+        engine_adapter::{EngineReadView as _, Entries, Entry, ReadError},
         key_layout::{KeyRange, LAST_COMMIT_NUMBER_KEY, engine_key},
         maintenance::RepairError,
         writer::{SharedWriter, Writer},
@@ -50,7 +50,7 @@ pub(super) fn repair(
     writer: &SharedWriter,
     error: &str,
 ) -> Result<bool, RepairError> {
-    let mut repair = Repair {
+    let mut repair = SstableRepairJob {
         rocks,
         corrupt_files: Vec::new(),
         errors_without_file: Vec::new(),
@@ -77,7 +77,7 @@ pub(super) fn repair(
     }
     tracing::warn!(error, "repairing the store; its writes wait meanwhile");
     let mut writer = writer.lock();
-    rocks.queue.check_running()?;
+    rocks.queue.check_not_closing_or_failed()?;
     let outcome = rocks
         .stalls
         .time_write_stall(|| repair.run(&mut writer, error));
@@ -90,7 +90,7 @@ pub(super) fn repair(
     outcome.map(|()| repair.has_installed)
 }
 
-struct Repair<'a> {
+struct SstableRepairJob<'a> {
     rocks: &'a RocksAdapter,
     /// The SSTables to remove.
     corrupt_files: Vec<LiveFile>,
@@ -109,7 +109,7 @@ enum AttemptError {
     Repair(#[from] RepairError),
 }
 
-impl Repair<'_> {
+impl SstableRepairJob<'_> {
     /// Makes attempts until one finds no further corrupt file. `error` is the cause of the repair.
     fn run(&mut self, writer: &mut Writer, error: &str) -> Result<(), RepairError> {
         self.rocks.reopen_read_only()?;
@@ -125,20 +125,24 @@ impl Repair<'_> {
         self.corrupt_files = self.rocks.database().live_sstables()?;
         self.corrupt_files.retain(|file| names.contains(&file.name));
         let mut must_search = sstable_named_in_error(error).is_none()
-            && !self.add_files_that_fail_with(error, writer)?;
+            && !self.add_sstables_failing_to_open(error, writer)?;
         loop {
-            match self.attempt(writer, mem::take(&mut must_search)) {
+            match self.attempt_repair_once(writer, mem::take(&mut must_search)) {
                 Ok(()) => return Ok(()),
                 Err(AttemptError::Read(error)) if self.add_corrupt_file(&error.to_string())? => {}
                 Err(AttemptError::Read(ReadError::Corrupt(error)))
-                    if self.add_files_that_fail_with(&error, writer)? => {}
+                    if self.add_sstables_failing_to_open(&error, writer)? => {}
                 Err(AttemptError::Read(error)) => return Err(error.into()),
                 Err(AttemptError::Repair(error)) => return Err(error),
             }
         }
     }
 
-    fn attempt(&mut self, writer: &mut Writer, must_search: bool) -> Result<(), AttemptError> {
+    fn attempt_repair_once(
+        &mut self,
+        writer: &mut Writer,
+        must_search: bool,
+    ) -> Result<(), AttemptError> {
         if must_search {
             let all = Vec::new()..vec![u8::MAX];
             self.rocks
@@ -182,7 +186,7 @@ impl Repair<'_> {
 
     /// Adds the SSTables that fail to open with `error`, and returns whether there are any. RocksDB parses a
     /// file's properties before it verifies their checksum, and the parser's errors do not name the file.
-    fn add_files_that_fail_with(
+    fn add_sstables_failing_to_open(
         &mut self,
         error: &str,
         writer: &Writer,
@@ -218,7 +222,7 @@ impl Repair<'_> {
     }
 
     /// Passes `error` on, unless it means that a block of the corrupt files is unreadable.
-    fn ignore_known_loss(&self, error: ReadError) -> Result<(), ReadError> {
+    fn ignore_known_corruption_error(&self, error: ReadError) -> Result<(), ReadError> {
         let message = error.to_string();
         let is_loss = match (
             ErrorClass::from_message(&message),
@@ -236,7 +240,7 @@ impl Repair<'_> {
     fn corrupt_key_ranges(&self) -> Vec<KeyRange> {
         let range_of = |file: &LiveFile| {
             let last = file.end_key.as_deref().unwrap_or(&[u8::MAX]);
-            file.start_key.clone().unwrap_or_default()..successor(last).into()
+            file.start_key.clone().unwrap_or_default()..next_store_key(last).into()
         };
         let ranges: Vec<KeyRange> = self.corrupt_files.iter().map(range_of).collect();
         let mut bounds: Vec<_> = ranges
@@ -339,24 +343,24 @@ impl Repair<'_> {
                 .next_if(|entry| !entry.as_ref().is_ok_and(|(key, _)| &key[..] >= end))
                 .transpose()
         };
-        for (rows, part) in
-            (1..u64::MAX).zip(corruption_tolerant_scan::scan_items(corrupt, range.clone()))
-        {
-            self.rocks.queue.check_running()?;
+        for (rows, part) in (1..u64::MAX).zip(
+            corruption_tolerant_scan::scan_skipping_corrupt_blocks(corrupt, range.clone()),
+        ) {
+            self.rocks.queue.check_not_closing_or_failed()?;
             if rows.is_multiple_of(ROWS_PER_PROGRESS_LOG) {
                 tracing::info!(rows, "still repairing the store");
             }
             match part {
-                ScanItem::Row((key, value)) => {
+                RowOrUnreadableRange::Row((key, value)) => {
                     while let Some((deleted, _)) = next_before(&key)? {
                         draft.put_or_delete(&deleted, None)?;
                     }
-                    if next_before(&successor(&key))?.is_none_or(|(_, other)| other != value) {
+                    if next_before(&next_store_key(&key))?.is_none_or(|(_, other)| other != value) {
                         draft.put_or_delete(&key, Some(&value))?;
                     }
                 }
-                ScanItem::Unreadable(block, error) => {
-                    self.ignore_known_loss(error)?;
+                RowOrUnreadableRange::Unreadable(block, error) => {
+                    self.ignore_known_corruption_error(error)?;
                     while let Some(row) = next_before(&block.end)? {
                         self.keep_or_invalidate_row(corrupt, &row, draft)?;
                     }
@@ -382,8 +386,8 @@ impl Repair<'_> {
             Ok(current) if current.as_ref() == Some(value) => {}
             Ok(current) => draft.put_or_delete(key, current.as_deref())?,
             Err(error) => {
-                self.ignore_known_loss(error)?;
-                let changes = block_loss::invalidate_row(draft.database, key, value);
+                self.ignore_known_corruption_error(error)?;
+                let changes = block_loss::writes_invalidating_stale_row(draft.database, key, value);
                 draft.invalidated_bytes +=
                     changes.iter().map(Write::size_bytes).sum::<usize>() as u64;
                 if draft.invalidated_bytes > INVALIDATED_TABLES_MAX * self.rocks.options.table_bytes
@@ -407,8 +411,9 @@ impl Repair<'_> {
     ) -> Result<(), AttemptError> {
         let transient = || RepairError::Io("the disk fails intermittently".to_owned());
         for block in blocks {
-            self.ignore_known_loss(
-                corruption_tolerant_scan::seek_error(corrupt, block).ok_or_else(transient)?,
+            self.ignore_known_corruption_error(
+                corruption_tolerant_scan::probe_seek_for_error(corrupt, block)
+                    .ok_or_else(transient)?,
             )?;
         }
         let checked = self

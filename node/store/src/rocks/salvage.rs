@@ -11,23 +11,26 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_core::model::key::successor;
+use quorate_core::model::key::next_store_key;
 use rocksdb::{DB, InfoLogger, LogLevel, Options};
 use tempfile::TempDir;
 
 use super::{
-    corruption_tolerant_scan::{ScanItem, scan_items},
+    corruption_tolerant_scan::{RowOrUnreadableRange, scan_skipping_corrupt_blocks},
     database::Database,
     manifest,
 };
 use crate::{
-    disk::engine_adapter::EngineView as _,
-    salvage::source::{FileErrors, SalvageSource, SalvagedEntry, files_with_extensions},
+    disk::engine_adapter::EngineReadView as _,
+    salvage::source::{FirstErrorPerFile, SalvageSource, SalvagedEntry, files_with_extensions},
 };
 
 const OPEN_FILES_MAX: i32 = 256;
 
-pub(crate) fn open(engine: &Path, errors: &FileErrors) -> io::Result<Vec<Box<dyn SalvageSource>>> {
+pub(crate) fn open(
+    engine: &Path,
+    errors: &FirstErrorPerFile,
+) -> io::Result<Vec<Box<dyn SalvageSource>>> {
     let options = options(engine, errors)?;
     // Only the MANIFEST can tell that an SSTable is missing.
     let original = symlink_into_temp_dir(engine, &files_with_extensions(engine, &["sst", ""])?)?;
@@ -72,7 +75,7 @@ pub(crate) fn open(engine: &Path, errors: &FileErrors) -> io::Result<Vec<Box<dyn
     Ok(sources)
 }
 
-fn options(engine: &Path, errors: &FileErrors) -> io::Result<Options> {
+fn options(engine: &Path, errors: &FirstErrorPerFile) -> io::Result<Options> {
     let options = Options::default().get_options_from_string("merge_operator=UInt64AddOperator");
     let mut options = options.map_err(io::Error::other)?;
     options.set_max_open_files(OPEN_FILES_MAX);
@@ -125,21 +128,21 @@ struct SymlinkedDb {
     db: Database,
     /// The path under which errors are reported.
     origin: PathBuf,
-    errors: FileErrors,
+    errors: FirstErrorPerFile,
     // Must follow `db`, so that the database is closed before its files are deleted.
     _links: TempDir,
 }
 
 impl SalvageSource for SymlinkedDb {
     fn scan(&self, table: u8) -> Box<dyn Iterator<Item = SalvagedEntry> + '_> {
-        let parts = scan_items(&self.db, vec![table]..vec![table + 1]);
+        let parts = scan_skipping_corrupt_blocks(&self.db, vec![table]..vec![table + 1]);
         Box::new(parts.filter_map(|part| match part {
-            ScanItem::Row((key, value)) => Some(SalvagedEntry {
+            RowOrUnreadableRange::Row((key, value)) => Some(SalvagedEntry {
                 key,
                 sequence: 0,
                 value: Some(value),
             }),
-            ScanItem::Unreadable(_, error) => {
+            RowOrUnreadableRange::Unreadable(_, error) => {
                 self.errors
                     .record_file_error(&self.origin, error.to_string());
                 None
@@ -152,7 +155,9 @@ impl SalvageSource for SymlinkedDb {
             return Some((0, value));
         }
         // A point read relies on the filters, and on an order of the files that `RepairDB` has only guessed.
-        let mut entries = self.db.range(key.to_vec()..successor(key).into(), false);
+        let mut entries = self
+            .db
+            .range(key.to_vec()..next_store_key(key).into(), false);
         Some((0, entries.next()?.ok()?.1))
     }
 }

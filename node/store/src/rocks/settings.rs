@@ -17,7 +17,7 @@ use crate::options::{DiskOptions, MIB};
 const BLOCK_BYTES: u64 = 16 << 10;
 const FILTER_BITS_PER_KEY: f64 = 10.0;
 /// A run of this many deleted keys is flushed and compacted away, because it slows scans down.
-const DELETION_MARKERS_MAX: usize = 8_192;
+const DELETES_TRIGGERING_COMPACTION: usize = 8_192;
 
 pub(super) fn db_options(store: DiskOptions) -> Result<Options, rocksdb::Error> {
     db_options_with_extra(store, "")
@@ -32,7 +32,7 @@ fn db_options_with_extra(store: DiskOptions, extra: &str) -> Result<Options, roc
     let mut options = Options::default().get_options_from_string(format!(
         "merge_operator=UInt64AddOperator;allow_fallocate=false;track_and_verify_wals=true;\
          avoid_flush_during_shutdown=true;\
-         memtable_op_scan_flush_trigger={DELETION_MARKERS_MAX};delayed_write_rate={};{extra}",
+         memtable_op_scan_flush_trigger={DELETES_TRIGGERING_COMPACTION};delayed_write_rate={};{extra}",
         128 * MIB
     ))?;
     options.create_if_missing(true);
@@ -121,8 +121,8 @@ fn configure_levels(options: &mut Options, store: DiskOptions) {
     options.set_level_zero_stop_writes_trigger(40);
     options.set_max_compaction_bytes(16 * store.table_bytes);
     options.add_compact_on_deletion_collector_factory(
-        2 * DELETION_MARKERS_MAX,
-        DELETION_MARKERS_MAX,
+        2 * DELETES_TRIGGERING_COMPACTION,
+        DELETES_TRIGGERING_COMPACTION,
         0.0,
     );
     // The last level has nine tenths of the data; the others are rewritten too often for zstd.

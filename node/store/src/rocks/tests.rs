@@ -12,7 +12,7 @@ use std::{
 
 use bytes::Bytes;
 use quorate_core::{
-    model::key::successor,
+    model::key::next_store_key,
     storage::{BucketId, DATA_LOSS_MARKER_KEY, RecordKey, Table, Write},
 };
 use rand::Rng as _;
@@ -23,7 +23,7 @@ use tempfile::TempDir;
 use super::*;
 use crate::{
     DiskEngine, Engine as _, EngineKind, OpenReport, ScanBounds, SyncMode,
-    conformance::support::{BlockKind, LsmLevel, compact, find_bytes, wait_until},
+    conformance::support::{LsmLevel, SstableBlockKind, compact, find_bytes, wait_until},
     data_directory::corruption_report_path,
     options::MIB,
 };
@@ -187,8 +187,8 @@ pub(crate) fn flush_to(engine: &DiskEngine, level: LsmLevel) {
 
 /// Returns an offset within a partition of the index or filter of an SSTable. The file has its data, filter,
 /// index and properties in this order.
-pub(crate) fn block_offset(table: &[u8], block: BlockKind) -> usize {
-    if block == BlockKind::Index {
+pub(crate) fn block_offset(table: &[u8], block: SstableBlockKind) -> usize {
+    if block == SstableBlockKind::Index {
         // The top level of the index is shorter than this.
         return find_bytes(table, b"rocksdb.block.based").unwrap() - 85;
     }
@@ -389,7 +389,7 @@ fn scan_stops_at_corrupt_block() {
                 if reverse {
                     bounds.end = key(number);
                 } else {
-                    bounds.start = successor(&key(number));
+                    bounds.start = next_store_key(&key(number));
                 }
             }
         }

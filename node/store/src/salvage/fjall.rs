@@ -14,18 +14,21 @@ use lsm_tree::{
 };
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::source::{FileErrors, SalvageSource, SalvagedEntry, files_with_extensions};
+use super::source::{FirstErrorPerFile, SalvageSource, SalvagedEntry, files_with_extensions};
 
 /// The last bytes of every batch in a journal.
 const JOURNAL_BATCH_TRAILER: &[u8] = b"FJL\x03";
 const CACHE_BYTES: u64 = 32 << 20;
 const OPEN_FILES_MAX: usize = 256;
 
-pub(super) fn open(engine: &Path, errors: &FileErrors) -> io::Result<Vec<Box<dyn SalvageSource>>> {
+pub(super) fn open(
+    engine: &Path,
+    errors: &FirstErrorPerFile,
+) -> io::Result<Vec<Box<dyn SalvageSource>>> {
     let cache = Arc::new(Cache::with_capacity_bytes(CACHE_BYTES));
     let descriptors = Arc::new(DescriptorTable::new(OPEN_FILES_MAX));
     let mut sources: Vec<Box<dyn SalvageSource>> = Vec::new();
-    let mut buffered = BufferedEntries::default();
+    let mut buffered = InMemorySalvagedEntries::default();
     // Keyspace 0 holds fjall's own settings.
     for path in files_with_extensions(&engine.join("keyspaces/1/tables"), &[""])? {
         let recover = || {
@@ -48,7 +51,7 @@ pub(super) fn open(engine: &Path, errors: &FileErrors) -> io::Result<Vec<Box<dyn
                 indexed += usize::from(entry.is_ok());
                 entry.is_ok()
             });
-            sources.push(Box::new(TableFile(table, errors.clone())));
+            sources.push(Box::new(SstableSource(table, errors.clone())));
             if is_intact {
                 continue;
             }
@@ -90,9 +93,9 @@ fn to_entry(entry: InternalValue) -> SalvagedEntry {
     }
 }
 
-struct TableFile(Table, FileErrors);
+struct SstableSource(Table, FirstErrorPerFile);
 
-impl SalvageSource for TableFile {
+impl SalvageSource for SstableSource {
     fn scan(&self, table: u8) -> Box<dyn Iterator<Item = SalvagedEntry> + '_> {
         let Self(file, errors) = self;
         // The iterator continues after a corrupt data block, but repeats the error of an index for ever.
@@ -119,9 +122,9 @@ impl SalvageSource for TableFile {
 
 /// The newest entries of the files that cannot be searched: journals and corrupt SSTables.
 #[derive(Default)]
-struct BufferedEntries(BTreeMap<Bytes, SalvagedEntry>);
+struct InMemorySalvagedEntries(BTreeMap<Bytes, SalvagedEntry>);
 
-impl BufferedEntries {
+impl InMemorySalvagedEntries {
     fn extend(&mut self, entries: impl IntoIterator<Item = SalvagedEntry>) {
         for entry in entries {
             if self
@@ -135,7 +138,7 @@ impl BufferedEntries {
     }
 }
 
-impl SalvageSource for BufferedEntries {
+impl SalvageSource for InMemorySalvagedEntries {
     fn scan(&self, table: u8) -> Box<dyn Iterator<Item = SalvagedEntry> + '_> {
         Box::new(
             self.0
@@ -151,7 +154,7 @@ impl SalvageSource for BufferedEntries {
 }
 
 /// Adds a journal's intact batches to `buffered`, and returns the number of corrupt batches skipped.
-fn read_journal(mut journal: &[u8], buffered: &mut BufferedEntries) -> usize {
+fn read_journal(mut journal: &[u8], buffered: &mut InMemorySalvagedEntries) -> usize {
     const ZEROS: [u8; 4096] = [0; 4096];
     let mut skipped = 0;
     // fjall allocates journals ahead, so they end with zeros.

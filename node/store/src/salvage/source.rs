@@ -30,9 +30,9 @@ pub(crate) trait SalvageSource {
 
 /// The first error of each file. Clones share the list.
 #[derive(Clone, Default)]
-pub(crate) struct FileErrors(Arc<Mutex<BTreeMap<String, String>>>);
+pub(crate) struct FirstErrorPerFile(Arc<Mutex<BTreeMap<String, String>>>);
 
-impl FileErrors {
+impl FirstErrorPerFile {
     pub(crate) fn record_file_error(&self, file: &Path, reason: String) {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         all.entry(file.display().to_string()).or_insert(reason);

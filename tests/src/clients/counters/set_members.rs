@@ -3,7 +3,7 @@
 //! Each member is used only briefly, because later adds would mask the resurrection of a removed member.
 
 use bytes::Bytes;
-use quorate_core::{model::versions::RECENT_MIN, storage::RecordKey};
+use quorate_core::{model::versions::RETAINED_OP_IDS_MIN, storage::RecordKey};
 use quorate_wire::{GetReply, Request, UpdateKind, WriteReply, WriteRequest};
 
 use super::{ACTIVE_KEYS, CounterAction, SECOND, remember_read};
@@ -18,7 +18,7 @@ use crate::{
 /// The key of the set.
 pub(crate) const SET_KEY: &str = "set";
 /// The most writes per member: few enough that replicas retain all operation ids, including those of removes.
-const WRITES_MAX: usize = RECENT_MIN / 2;
+const WRITES_MAX: usize = RETAINED_OP_IDS_MIN / 2;
 /// Renewed values expire after this time, in Unix milliseconds, which no run reaches.
 const FAR_FUTURE_MS: u64 = 1 << 43;
 

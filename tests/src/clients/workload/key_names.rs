@@ -11,7 +11,8 @@ use crate::world::key_owners::TOKEN_SEED;
 
 /// Moves the keys that share a leaf of the Merkle tree with another key to the front of `keys`.
 pub(super) fn shared_leaves_first(keys: &mut [Bytes], bucket: &str) {
-    let leaf = |key: &Bytes| Depth::MIN.leaf_of(Token::for_key(TOKEN_SEED, bucket, key).get());
+    let leaf =
+        |key: &Bytes| Depth::MIN.leaf_of_token(Token::for_key(TOKEN_SEED, bucket, key).get());
     let mut count: BTreeMap<u32, u32> = BTreeMap::new();
     for key in &*keys {
         *count.entry(leaf(key)).or_default() += 1;
@@ -32,5 +33,5 @@ pub(super) fn item_name(number: usize, collections: usize) -> Bytes {
         sort.push([0, b'c', u8::MAX][(rest - 1) % 3]);
         rest = (rest - 1) / 3;
     }
-    record_name::encode_item("c".repeat(1 + number % collections).as_bytes(), &sort)
+    record_name::encode_key_and_sort("c".repeat(1 + number % collections).as_bytes(), &sort)
 }

@@ -43,7 +43,7 @@ fn conflict_error(problem: &str) -> ErrorBody {
     )
 }
 
-fn generation_id(generation: &str) -> u64 {
+fn parse_generation_id(generation: &str) -> u64 {
     split_generation_name(generation).map_or(0, |(_, id)| id)
 }
 
@@ -70,7 +70,7 @@ impl CatalogueEntry {
     /// Makes `generation` the served one. Returns the name of the previous generation, which is now hidden.
     fn activate_generation(&mut self, generation: &str) -> String {
         let info = Arc::make_mut(&mut self.info);
-        let old = std::mem::replace(&mut self.id, generation_id(generation));
+        let old = std::mem::replace(&mut self.id, parse_generation_id(generation));
         let ids = info
             .indexes
             .iter()
@@ -160,7 +160,7 @@ fn take_retained_generation(
     Ok(bulk_loads.kept.remove(position))
 }
 
-fn take_bulk_load(bulk_loads: &mut BulkLoads, ticket: u64) -> Result<BulkLoad, ErrorBody> {
+fn take_open_bulk_load(bulk_loads: &mut BulkLoads, ticket: u64) -> Result<BulkLoad, ErrorBody> {
     let own = bulk_loads
         .open
         .take_if(|bulk_load| bulk_load.ticket == ticket);
@@ -213,7 +213,7 @@ impl Catalogue {
                 .entries
                 .get(of)
                 .and_then(|entry| entry.info.open_load());
-            if bulk_load.is_some_and(|bulk_load| generation_id(&bulk_load.contents) == id) {
+            if bulk_load.is_some_and(|bulk_load| parse_generation_id(&bulk_load.contents) == id) {
                 return Ok(true);
             }
             let message = format!("bucket version {name:?} is not being bulk-loaded");
@@ -279,7 +279,7 @@ impl Catalogue {
     }
 
     /// Applies a change that is proposed for `epoch`, and returns the bucket's settings.
-    pub(crate) fn change_bulk_loads(
+    pub(crate) fn apply_bulk_load_change(
         &mut self,
         author: NodeId,
         name: &str,
@@ -295,15 +295,15 @@ impl Catalogue {
                 bulk_loads.open = Some(self.begin_bulk_load(author, &entry, source, *lease_ms)?);
             }
             BulkLoadChange::Renew(ticket) => {
-                let bulk_load = take_bulk_load(&mut bulk_loads, *ticket)?;
+                let bulk_load = take_open_bulk_load(&mut bulk_loads, *ticket)?;
                 bulk_loads.open.insert(bulk_load).renewals += 1;
             }
             BulkLoadChange::Swap(ticket) if entry.bulk_state.swapped_by == Some(*ticket) => {}
             BulkLoadChange::Swap(ticket) => {
-                let bulk_load = take_bulk_load(&mut bulk_loads, *ticket)?;
+                let bulk_load = take_open_bulk_load(&mut bulk_loads, *ticket)?;
                 entry.swap_in_loaded_generation(&mut bulk_loads, &bulk_load);
             }
-            BulkLoadChange::Cancel(ticket) => drop(take_bulk_load(&mut bulk_loads, *ticket)?),
+            BulkLoadChange::Cancel(ticket) => drop(take_open_bulk_load(&mut bulk_loads, *ticket)?),
             BulkLoadChange::Rollback(to) => {
                 entry.roll_back(&mut bulk_loads, to.as_deref())?;
                 entry.bulk_state.writes_stopped_in = Some(epoch);
@@ -319,8 +319,8 @@ impl Catalogue {
         let mut info = BucketInfo::clone(&entry.info);
         info.loads = (*bulk_loads != BulkLoads::default()).then_some(bulk_loads);
         self.entries.insert(name.to_owned(), entry);
-        self.sync_hidden_generations(author, &info);
-        Ok(self.replace_bucket(info))
+        self.sync_hidden_generation_settings(author, &info);
+        Ok(self.replace_bucket_settings(info))
     }
 
     fn begin_bulk_load(
@@ -360,7 +360,7 @@ impl Catalogue {
         if earlier.is_none() {
             self.check_bucket_limit()?;
         }
-        let ticket = self.new_id(author);
+        let ticket = self.new_bucket_or_index_id(author);
         let generation = match earlier {
             Some(bulk_load) if bulk_load.source == source => bulk_load.contents.clone(),
             Some(_) | None => {
@@ -378,7 +378,7 @@ impl Catalogue {
     }
 
     /// Updates a bucket's hidden generations to match `info`, allocating separate index ids for each.
-    pub(super) fn sync_hidden_generations(&mut self, author: NodeId, info: &BucketInfo) {
+    pub(super) fn sync_hidden_generation_settings(&mut self, author: NodeId, info: &BucketInfo) {
         let Some(mut entry) = self.entries.remove(&info.name) else {
             return;
         };
@@ -386,22 +386,22 @@ impl Catalogue {
         let retained = info.kept().iter().map(|retained| &retained.contents);
         for generation in retained.chain(info.open_load().map(|bulk_load| &bulk_load.contents)) {
             let mut ids = before
-                .remove(&generation_id(generation))
+                .remove(&parse_generation_id(generation))
                 .unwrap_or_default();
             for index in &info.indexes {
                 ids.entry(index.name.clone())
-                    .or_insert_with(|| self.new_id(author));
+                    .or_insert_with(|| self.new_bucket_or_index_id(author));
             }
             entry
                 .bulk_state
                 .generations
-                .insert(generation_id(generation), ids);
+                .insert(parse_generation_id(generation), ids);
         }
         self.entries.insert(info.name.clone(), entry);
     }
 
     /// Drops an index from a bucket's hidden generations.
-    pub(super) fn drop_hidden_index(&mut self, name: &str, index: &str) {
+    pub(super) fn drop_hidden_generation_index(&mut self, name: &str, index: &str) {
         let entry = self.entries.get_mut(name).into_iter();
         for ids in entry.flat_map(|entry| entry.bulk_state.generations.values_mut()) {
             ids.remove(index);
@@ -430,6 +430,6 @@ impl Catalogue {
         } else if let Some(retained) = bulk_loads.kept.first_mut() {
             retained.may_have_late_writes = false;
         }
-        Ok(self.replace_bucket(info))
+        Ok(self.replace_bucket_settings(info))
     }
 }

@@ -102,7 +102,7 @@ fn maximum_bucket_count_fits_in_config() {
         };
         catalogue.create(A, &name, &options, &ring_for(5)).unwrap();
     }
-    assert!(catalogue.to_bytes().len() <= quorate_ring::BUCKETS_BYTES_MAX);
+    assert!(catalogue.to_bytes().len() <= quorate_ring::BUCKET_CATALOGUE_BYTES_MAX);
     let bytes = catalogue.to_bytes();
     assert_eq!(Catalogue::from_bytes(&bytes), Ok(catalogue));
 }
@@ -252,7 +252,7 @@ fn generations_have_own_index_ids_and_belong_to_one_bucket() {
     let mut catalogue = Catalogue::with_default_bucket(5);
     let change = |catalogue: &mut Catalogue, change| {
         catalogue
-            .change_bulk_loads(A, DEFAULT_BUCKET, &change, RingEpoch::new(2))
+            .apply_bulk_load_change(A, DEFAULT_BUCKET, &change, RingEpoch::new(2))
             .unwrap()
     };
     let begun = change(

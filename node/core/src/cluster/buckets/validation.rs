@@ -25,10 +25,10 @@ pub(super) fn truncate_name(name: &str) -> String {
 
 /// Checks the name of a bucket. The error says which names are valid.
 pub fn check_name(name: &str) -> Result<(), ErrorBody> {
-    check_name_of("a bucket", name)
+    check_name_syntax("a bucket", name)
 }
 
-fn check_name_of(kind: &str, name: &str) -> Result<(), ErrorBody> {
+fn check_name_syntax(kind: &str, name: &str) -> Result<(), ErrorBody> {
     let good = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'_' | b'-');
     if name.is_empty() || name.len() > BUCKET_NAME_BYTES_MAX || !name.bytes().all(good) {
         return Err(invalid_argument_error(format!(
@@ -45,7 +45,7 @@ fn check_name_of(kind: &str, name: &str) -> Result<(), ErrorBody> {
 
 /// Validates a new index for a bucket.
 pub(super) fn check_index(bucket: &BucketInfo, index: &IndexInfo) -> Result<(), ErrorBody> {
-    check_name_of("an index", &index.name)?;
+    check_name_syntax("an index", &index.name)?;
     let pointer = &index.pointer;
     let mut escapes = pointer.split('~').skip(1);
     let is_pointer = (pointer.is_empty() || pointer.starts_with('/'))
@@ -108,10 +108,10 @@ pub(super) fn check_settings(info: &BucketInfo, replicas_limit: u8) -> Result<()
              `replicas_max`"
         )));
     }
-    check_quorum("r", info.r, 1, n)?;
-    check_quorum("w", info.w, 1, n)?;
-    check_quorum("pr", info.pr, 0, n)?;
-    check_quorum("pw", info.pw, 0, n)?;
+    check_quorum_in_range("r", info.r, 1, n)?;
+    check_quorum_in_range("w", info.w, 1, n)?;
+    check_quorum_in_range("pr", info.pr, 0, n)?;
+    check_quorum_in_range("pw", info.pw, 0, n)?;
     if info.value_bytes_max == 0 || info.value_bytes_max > VALUE_BYTES_MAX {
         return Err(invalid_argument_error(format!(
             "value_bytes_max must be 1 to {VALUE_BYTES_MAX}, not {}",
@@ -132,7 +132,7 @@ pub(super) fn check_settings(info: &BucketInfo, replicas_limit: u8) -> Result<()
 /// # Errors
 ///
 /// `invalid_argument`, with the valid range.
-pub fn check_quorum(name: &str, value: u8, min: u8, n: u8) -> Result<(), ErrorBody> {
+pub fn check_quorum_in_range(name: &str, value: u8, min: u8, n: u8) -> Result<(), ErrorBody> {
     if value < min || n < value {
         return Err(invalid_argument_error(format!(
             "{name} must be {min} to {n} for this bucket, not {value}"

@@ -50,8 +50,8 @@ fn take_outputs(out: &mut Outbox) -> (Vec<Member>, Vec<Vec<MemberRecord>>) {
     let mut sent_lists = Vec::new();
     while let Some(output) = out.poll_output() {
         match output {
-            Output::Connect(member) => connected.push(member),
-            Output::Send {
+            NodeOutput::Connect(member) => connected.push(member),
+            NodeOutput::Send {
                 message: Message::Members { members, .. },
                 ..
             } => sent_lists.push(records_from_bytes(&members).unwrap()),

@@ -38,7 +38,7 @@ fn request_votes(fixture: &mut Fixture) -> usize {
     let id = RpcId(0);
     let message = RingMessage::Prepare { epoch, ballot };
     fixture.receive(2, Message::Ring { id, message });
-    let votes = fixture.take_sent(|message| match message {
+    let votes = fixture.take_sent_messages(|message| match message {
         Message::Ring {
             message: RingMessage::Voted { .. },
             ..
@@ -51,12 +51,12 @@ fn request_votes(fixture: &mut Fixture) -> usize {
 #[test]
 fn outbox_preserves_output_order() {
     let mut out = outbox();
-    out.event(Event::Ready);
+    out.emit_event(Event::Ready);
     out.send(node_id(2), TrafficClass::Control, config_request());
-    out.persist(Vec::new(), AfterPersistAction::Nothing);
-    assert!(matches!(out.poll_output(), Some(Output::Event(_))));
-    assert!(matches!(out.poll_output(), Some(Output::Send { .. })));
-    assert!(matches!(out.poll_output(), Some(Output::Store(_))));
+    out.persist_node_state(Vec::new(), AfterPersistAction::Nothing);
+    assert!(matches!(out.poll_output(), Some(NodeOutput::Event(_))));
+    assert!(matches!(out.poll_output(), Some(NodeOutput::Send { .. })));
+    assert!(matches!(out.poll_output(), Some(NodeOutput::Store(_))));
     assert!(out.poll_output().is_none());
 }
 
@@ -65,14 +65,14 @@ fn message_to_self_uses_loopback() {
     let mut out = outbox();
     out.send(node_id(1), TrafficClass::Control, config_request());
     assert!(out.poll_output().is_none(), "the network never sees it");
-    assert!(out.poll_loopback().is_some());
+    assert!(out.poll_message_to_self().is_some());
 }
 
 #[test]
 fn write_completion_returns_its_continuation_once() {
     let mut out = outbox();
-    out.persist(Vec::new(), AfterPersistAction::TimestampLease);
-    let Some(Output::Store(command)) = out.poll_output() else {
+    out.persist_node_state(Vec::new(), AfterPersistAction::TimestampLease);
+    let Some(NodeOutput::Store(command)) = out.poll_output() else {
         panic!("expected a store command");
     };
     let io_id = command.io_id();
@@ -95,11 +95,11 @@ fn config_being_stored_returns_newest() {
     let second =
         first.switch_reads_to_new_ring(|node| first.member_data_dir_id(node).expect("it votes"));
     let out = &mut shared.out;
-    out.persist(
+    out.persist_node_state(
         Vec::new(),
         AfterPersistAction::AdoptConfig(Arc::new(second)),
     );
-    out.persist(Vec::new(), AfterPersistAction::AdoptConfig(Arc::new(first)));
+    out.persist_node_state(Vec::new(), AfterPersistAction::AdoptConfig(Arc::new(first)));
     let newest = out.config_being_stored().expect("two are being written");
     assert_eq!(newest.phase, Phase::Switched);
 }
@@ -108,15 +108,15 @@ fn config_being_stored_returns_newest() {
 fn delayed_ack_is_delivered_on_release() {
     let mut out = outbox();
     let durable = true;
-    out.delay_ack(OpHandle(1), JobResult::Stored { durable });
-    assert!(out.poll_notice().is_none());
+    out.delay_local_write_ack(OpHandle(1), JobResult::Stored { durable });
+    assert!(out.poll_local_result_notice().is_none());
     out.release_delayed_acks();
-    let notice = out.poll_notice();
+    let notice = out.poll_local_result_notice();
     assert!(matches!(
         notice,
         Some((
             OpHandle(1),
-            OperationNotice::JobDone(JobResult::Stored { .. })
+            LocalResultNotice::JobDone(JobResult::Stored { .. })
         ))
     ));
 }
@@ -125,18 +125,21 @@ fn delayed_ack_is_delivered_on_release() {
 fn delayed_ack_fails_on_quarantine() {
     let mut out = outbox();
     let durable = true;
-    out.delay_ack(OpHandle(1), JobResult::Stored { durable });
+    out.delay_local_write_ack(OpHandle(1), JobResult::Stored { durable });
     out.fail_delayed_acks(Limit::Quarantining);
-    let notice = out.poll_notice();
+    let notice = out.poll_local_result_notice();
     assert!(matches!(
         notice,
         Some((
             OpHandle(1),
-            OperationNotice::JobDone(JobResult::Rejected(_))
+            LocalResultNotice::JobDone(JobResult::Rejected(_))
         ))
     ));
     out.release_delayed_acks();
-    assert!(out.poll_notice().is_none(), "it is reported once");
+    assert!(
+        out.poll_local_result_notice().is_none(),
+        "it is reported once"
+    );
 }
 
 #[test]
@@ -157,7 +160,7 @@ fn store_failure_stops_acknowledgements() {
         io_id: IoId(0),
         reason: "fsync".to_owned(),
     };
-    fixture.node.handle_completion(fixture.now, failed);
+    fixture.node.handle_store_completion(fixture.now, failed);
     fixture.release_disk_completions();
     assert_eq!(request_votes(&mut fixture), 0);
     assert!(

@@ -171,7 +171,7 @@ impl CallKind {
 
 /// One call to a replica or to the local disk, with its start and end times.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct TimedCall {
+pub struct TimedPeerOrDiskCall {
     /// The node that was called.
     pub node: NodeId,
     /// The kind of work requested.
@@ -184,7 +184,7 @@ pub struct TimedCall {
 
 /// The place of a request in a distributed trace.
 #[derive(Clone, Copy, Debug)]
-pub struct Trace {
+pub struct TraceSpanContext {
     /// The span of the client, or of the node that has forwarded the request.
     pub parent: TraceParent,
     /// The id of the request's own span.
@@ -202,9 +202,9 @@ pub struct Timeline {
     /// When the response was sent.
     pub ended: Instant,
     /// The request's calls to replicas and to the disk; at most 128.
-    pub calls: SmallVec<[TimedCall; 4]>,
+    pub calls: SmallVec<[TimedPeerOrDiskCall; 4]>,
     /// Present if the request is traced.
-    pub trace: Option<Trace>,
+    pub trace: Option<TraceSpanContext>,
     error: Option<ErrorCode>,
     /// The error message of a failed request. A fast rejection has no calls that could explain it.
     pub(super) error_message: Option<String>,
@@ -229,7 +229,7 @@ impl Timeline {
         }
     }
 
-    fn pending_call(&mut self, node: NodeId, kind: CallKind) -> Option<&mut TimedCall> {
+    fn pending_call(&mut self, node: NodeId, kind: CallKind) -> Option<&mut TimedPeerOrDiskCall> {
         let mut calls = self.calls.iter_mut();
         calls.find(|call| call.node == node && call.kind == kind && call.responded_at.is_none())
     }
@@ -238,13 +238,13 @@ impl Timeline {
         if self.pending_call(node, kind).is_some() {
             return;
         }
-        let call = TimedCall {
+        let call = TimedPeerOrDiskCall {
             node,
             kind,
             sent_at: now,
             responded_at: None,
         };
-        let wait = |call: &&mut TimedCall| {
+        let wait = |call: &&mut TimedPeerOrDiskCall| {
             call.responded_at
                 .map_or(Duration::MAX, |at| at - call.sent_at)
         };
@@ -308,11 +308,11 @@ impl Timeline {
 
     /// Returns how long the request waited for `call`. If the request succeeded without the call's response,
     /// this excludes the time covered by completed calls, leaving e.g. the delay before using a fallback.
-    fn wait_time(&self, call: &TimedCall) -> Duration {
+    fn time_waited_for_call(&self, call: &TimedPeerOrDiskCall) -> Duration {
         if call.responded_at.is_some() || self.error.is_some() {
             return call.responded_at.unwrap_or(self.ended) - call.sent_at;
         }
-        let interval = |other: &TimedCall| Some((other.sent_at, other.responded_at?));
+        let interval = |other: &TimedPeerOrDiskCall| Some((other.sent_at, other.responded_at?));
         let mut explained: Vec<_> = self.calls.iter().filter_map(interval).collect();
         explained.sort_unstable();
         let mut wait = Duration::ZERO;
@@ -329,7 +329,7 @@ impl Timeline {
     pub(super) fn slowest_awaited_nodes(&self) -> Vec<NodeId> {
         let mut waits = BTreeMap::<NodeId, Duration>::new();
         for call in &self.calls {
-            *waits.entry(call.node).or_default() += self.wait_time(call);
+            *waits.entry(call.node).or_default() += self.time_waited_for_call(call);
         }
         waits.retain(|_, wait| !wait.is_zero() && *wait >= self.duration() / 4);
         let mut nodes: Vec<_> = waits.keys().copied().collect();

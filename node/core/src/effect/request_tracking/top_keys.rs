@@ -32,13 +32,13 @@ const CLUSTER_REPORT_ROWS: usize = 20;
 
 /// A bounded map that keeps the names with the highest scores (request counts or sizes).
 #[derive(Debug, Default)]
-struct TopTable<K> {
+struct HighestScoresMap<K> {
     scores: BTreeMap<K, u64>,
     /// The lowest score that survived the last eviction.
     score_min: u64,
 }
 
-impl<K: Ord> TopTable<K> {
+impl<K: Ord> HighestScoresMap<K> {
     /// Returns the score of `name`. First evicts the lower half of the table if it has `entries_max` entries.
     fn score_mut(&mut self, name: K, entries_max: usize) -> &mut u64 {
         if self.scores.len() >= entries_max {
@@ -74,13 +74,13 @@ fn merged_top_entries<K: Ord>(
 
 /// Statistics for the current time period and the previous one.
 #[derive(Debug, Default)]
-struct RollingPeriods<T> {
+struct CurrentAndPreviousPeriod<T> {
     began: Instant,
     current: T,
     previous: T,
 }
 
-impl<T: Default> RollingPeriods<T> {
+impl<T: Default> CurrentAndPreviousPeriod<T> {
     /// Begins a new period if the current one has ended.
     fn rotate_if_period_ended(&mut self, now: Instant, period: Duration) {
         if now < self.began + period {
@@ -97,7 +97,7 @@ impl<T: Default> RollingPeriods<T> {
     /// Returns the highest entries of one table, over both periods.
     fn top_entries<'a, K: Ord + 'a>(
         &'a self,
-        table: fn(&T) -> &TopTable<K>,
+        table: fn(&T) -> &HighestScoresMap<K>,
         combine: fn(u64, u64) -> u64,
     ) -> impl Iterator<Item = (&'a K, u64)> {
         let both = [&self.previous, &self.current].map(table);
@@ -114,31 +114,31 @@ struct RequestCounts {
     /// The value of `requests` at the last sample.
     last_sample: u64,
     next_sample: u64,
-    keys: TopTable<(TruncatedName, TruncatedName)>,
-    buckets: TopTable<TruncatedName>,
-    users: TopTable<TruncatedName>,
+    keys: HighestScoresMap<(TruncatedName, TruncatedName)>,
+    buckets: HighestScoresMap<TruncatedName>,
+    users: HighestScoresMap<TruncatedName>,
 }
 
 /// The counts and sizes of the requests that clients have sent to this node.
 #[derive(Debug)]
-pub(crate) struct TopTracker {
-    counts: RollingPeriods<RequestCounts>,
-    sizes: RollingPeriods<TopTable<(TruncatedName, TruncatedName)>>,
+pub(crate) struct TopKeysTracker {
+    counts: CurrentAndPreviousPeriod<RequestCounts>,
+    sizes: CurrentAndPreviousPeriod<HighestScoresMap<(TruncatedName, TruncatedName)>>,
     /// Randomizes the sampling interval. A fixed interval could always miss a key in a periodic workload.
     rng: Pcg64Mcg,
 }
 
-impl Default for TopTracker {
+impl Default for TopKeysTracker {
     fn default() -> Self {
         Self {
-            counts: RollingPeriods::default(),
-            sizes: RollingPeriods::default(),
+            counts: CurrentAndPreviousPeriod::default(),
+            sizes: CurrentAndPreviousPeriod::default(),
             rng: Pcg64Mcg::seed_from_u64(0),
         }
     }
 }
 
-impl TopTracker {
+impl TopKeysTracker {
     /// Counts a request. Returns true if it was sampled.
     pub(super) fn sample_request(&mut self, now: Instant, request: &RequestSummary) -> bool {
         self.counts.rotate_if_period_ended(now, RATE_PERIOD);
@@ -165,7 +165,7 @@ impl TopTracker {
     }
 
     /// Records the size of the values that a request read or wrote.
-    pub(super) fn record_size(&mut self, timeline: &Timeline, response: &Response) {
+    pub(super) fn record_value_size(&mut self, timeline: &Timeline, response: &Response) {
         let request = &timeline.summary;
         let bytes = if let Response::Got(got) = response {
             got.siblings.iter().map(Version::value_bytes).sum()
@@ -192,7 +192,7 @@ impl TopTracker {
         self.sizes.rotate_if_period_ended(now, LARGEST_KEYS_PERIOD);
         let span_ms = (RATE_PERIOD + (now - self.counts.began)).as_millis();
         let per_minute = |count| u64::try_from(u128::from(count) * 60_000 / span_ms).unwrap_or(0);
-        let names = |table: fn(&RequestCounts) -> &TopTable<TruncatedName>| {
+        let names = |table: fn(&RequestCounts) -> &HighestScoresMap<TruncatedName>| {
             let entries = self.counts.top_entries(table, u64::saturating_add);
             let rates = entries.map(|(name, count)| BusyName {
                 name: truncated_name_text(name),

@@ -50,7 +50,7 @@ fn access_list_response(cx: &Cx<'_>, credentials: &Gather<ListCredentials>) -> R
     let in_use = credentials.responses().flat_map(|(_, in_use)| in_use);
     let mut reply = AccessReply {
         rules: cx.cluster.access.rules().clone(),
-        unconfirmed: cx.cluster.node_names(credentials.pending()),
+        unconfirmed: cx.cluster.node_names(credentials.pending_nodes()),
         in_use: in_use.cloned().collect(),
     };
     reply.in_use.sort_unstable();

@@ -16,9 +16,7 @@ use quorate_wire::{
 
 use super::{
     ConfigAgreement,
-    config_change::{
-        ChangeResult, ConfigChange, ConfigChangeOp, base_bucket_catalogue, next_epoch,
-    },
+    config_change::{ConfigChange, ConfigChangeOp, ReplyIfChosen, catalogue_to_edit, next_epoch},
     finalize_upgrade,
     strong_version_floors::catalogue_for_epoch,
 };
@@ -82,7 +80,7 @@ pub(crate) fn propose_waiting_change(
                 plan_bucket_change(cx, voters(cx), key, name, change)
             }
             ConfigChange::WritesStopped { bucket, epoch } => {
-                plan_writes_stopped(cx, bucket, *epoch)
+                config_marking_writes_stopped(cx, bucket, *epoch)
             }
             ConfigChange::Access(change) => plan_access_change(cx, voters(cx), change),
             ConfigChange::Version { raised } => finalize_upgrade::plan_finalized_config(cx, raised),
@@ -104,7 +102,7 @@ pub(crate) fn propose_waiting_change(
 }
 
 /// Notifies the pending changes that `config` was adopted.
-pub(crate) fn resolve_pending_changes(
+pub(crate) fn notify_changes_of_adoption(
     cx: &mut Cx<'_>,
     operations: &mut Operations,
     config: &ClusterConfig,
@@ -114,7 +112,7 @@ pub(crate) fn resolve_pending_changes(
             && op.on_config_adopted(cx, config)
         {
             // This node stores a configuration before adopting it, so it has the new buckets on disk.
-            let flow = op.confirm_locally(cx);
+            let flow = op.count_own_confirmation(cx);
             operations.reschedule_or_remove(key, flow);
         }
     }
@@ -127,7 +125,7 @@ fn plan_bucket_change(
     handle: OpHandle,
     name: &str,
     change: &BucketChange,
-) -> Result<(ClusterConfig, ChangeResult), ErrorBody> {
+) -> Result<(ClusterConfig, ReplyIfChosen), ErrorBody> {
     // Without a majority, the catalogue may be outdated, so "not found" could be wrong. Still report "already
     // exists", because applications create their buckets at every start.
     let majority = check_voter_majority_up(voters, "buckets");
@@ -139,15 +137,17 @@ fn plan_bucket_change(
     }
     let me = cx.cluster.me;
     let ring = &cx.cluster.ring;
-    let limit = ring.replicas_limit();
-    let mut next = base_bucket_catalogue(cx);
+    let limit = ring.configured_replicas_max();
+    let mut next = catalogue_to_edit(cx);
     let info = match change {
         BucketChange::Create(options) => next.create(me, name, options, ring)?,
         BucketChange::Set(options) => next.update_settings(name, options, limit)?,
         BucketChange::Drop => next.drop_bucket(name)?,
         BucketChange::CreateIndex(index) => next.create_index(me, name, index)?,
         BucketChange::DropIndex(index) => next.drop_index(name, index)?,
-        BucketChange::Load(change) => next.change_bulk_loads(me, name, change, next_epoch(cx))?,
+        BucketChange::Load(change) => {
+            next.apply_bulk_load_change(me, name, change, next_epoch(cx))?
+        }
     };
     if matches!(change, BucketChange::Load(BulkLoadChange::Begin { .. })) {
         next.keep_writes_stopped_epoch(name, &cx.cluster.catalogue);
@@ -161,7 +161,7 @@ fn plan_bucket_change(
         handle.0
     );
     let config = config_with_catalogue(cx, &next, note);
-    Ok((config, ChangeResult::Bucket(Box::new(info))))
+    Ok((config, ReplyIfChosen::Bucket(Box::new(info))))
 }
 
 /// Returns the configuration that applies the requested change to the current access rules.
@@ -169,21 +169,21 @@ fn plan_access_change(
     cx: &Cx<'_>,
     voters: LiveVoterCount,
     change: &AccessChange,
-) -> Result<(ClusterConfig, ChangeResult), ErrorBody> {
+) -> Result<(ClusterConfig, ReplyIfChosen), ErrorBody> {
     let next = cx.cluster.access.with_change(change)?;
     check_voter_majority_up(voters, "access")?;
     Ok((
         cx.cluster.config.with_access_rules(next.to_bytes()),
-        ChangeResult::Access,
+        ReplyIfChosen::Access,
     ))
 }
 
 /// The configuration that records that all nodes have stopped the writes to a bucket in `epoch`.
-fn plan_writes_stopped(
+fn config_marking_writes_stopped(
     cx: &Cx<'_>,
     bucket: &BucketInfo,
     epoch: RingEpoch,
-) -> Result<(ClusterConfig, ChangeResult), ErrorBody> {
+) -> Result<(ClusterConfig, ReplyIfChosen), ErrorBody> {
     let mut next = catalogue_for_epoch(cx, next_epoch(cx));
     let name = &bucket.name;
     let mut info = next.confirm_writes_stopped(name, epoch)?;
@@ -194,7 +194,7 @@ fn plan_writes_stopped(
     }
     let note = format!("bucket {name}: all nodes have confirmed epoch {epoch}");
     let config = cx.cluster.config.with_buckets(next.to_bytes().into(), note);
-    Ok((config, ChangeResult::Bucket(Box::new(info))))
+    Ok((config, ReplyIfChosen::Bucket(Box::new(info))))
 }
 
 /// Returns the next configuration, with this catalogue. A ring change keeps its own note.

@@ -12,7 +12,7 @@ use quorate_wire::bulk_load::BulkLoadChange;
 use super::{
     ConfigAgreement,
     bucket_changes::config_with_catalogue,
-    config_change::{base_bucket_catalogue, next_epoch},
+    config_change::{catalogue_to_edit, next_epoch},
 };
 use crate::{maintain::ring_change_reports::LiveVoterCount, runtime::context::Cx};
 
@@ -44,9 +44,9 @@ impl BulkLoadLeases {
             return;
         }
         let epoch = next_epoch(cx);
-        let mut next = base_bucket_catalogue(cx);
+        let mut next = catalogue_to_edit(cx);
         if next
-            .change_bulk_loads(cluster.me, &name, &BulkLoadChange::Cancel(ticket), epoch)
+            .apply_bulk_load_change(cluster.me, &name, &BulkLoadChange::Cancel(ticket), epoch)
             .is_ok()
         {
             let note = format!("bucket {name}: an abandoned load is cancelled");

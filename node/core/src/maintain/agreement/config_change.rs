@@ -98,8 +98,8 @@ fn affects_replication(cx: &Cx<'_>, name: &str, options: &BucketOptions) -> bool
         siblings_max: None,
         ..options.clone()
     };
-    let mut catalogue = base_bucket_catalogue(cx);
-    let limit = cx.cluster.ring.replicas_limit();
+    let mut catalogue = catalogue_to_edit(cx);
+    let limit = cx.cluster.ring.configured_replicas_max();
     let before = catalogue.find_active_generation(name);
     before.is_ok_and(|before| {
         catalogue
@@ -116,7 +116,7 @@ pub(super) fn next_epoch(cx: &Cx<'_>) -> RingEpoch {
 
 /// Returns the catalogue that a bucket change edits. While placements change, this is the stored catalogue:
 /// the active one may have only the new replica counts, and writes still need the old counts.
-pub(super) fn base_bucket_catalogue(cx: &Cx<'_>) -> Catalogue {
+pub(super) fn catalogue_to_edit(cx: &Cx<'_>) -> Catalogue {
     let config = &cx.cluster.config;
     if config.is_changing_placements()
         && let Ok(stored) = Catalogue::from_bytes(&config.buckets)
@@ -128,7 +128,7 @@ pub(super) fn base_bucket_catalogue(cx: &Cx<'_>) -> Catalogue {
 
 /// The result to report to the client if the proposal is chosen.
 #[derive(Clone, Debug)]
-pub(crate) enum ChangeResult {
+pub(crate) enum ReplyIfChosen {
     Bucket(Box<BucketInfo>),
     Access,
     Version,
@@ -141,11 +141,11 @@ enum ChangeState {
     /// This node has proposed `config`, which contains the change.
     Proposed {
         config: Box<ClusterConfig>,
-        outcome: ChangeResult,
+        outcome: ReplyIfChosen,
     },
     /// Paxos has chosen the change, and the nodes are adopting it.
     Propagating {
-        outcome: ChangeResult,
+        outcome: ReplyIfChosen,
         /// The epoch of the configuration that the nodes have to confirm.
         epoch: RingEpoch,
     },
@@ -186,7 +186,7 @@ impl ConfigChangeOp {
     }
 
     /// Records that this node has proposed `config` to carry out this change.
-    pub(crate) fn mark_proposed(&mut self, config: ClusterConfig, outcome: ChangeResult) {
+    pub(crate) fn mark_proposed(&mut self, config: ClusterConfig, outcome: ReplyIfChosen) {
         let config = Box::new(config);
         self.state = ChangeState::Proposed { config, outcome };
     }
@@ -215,7 +215,7 @@ impl ConfigChangeOp {
             return false;
         };
         if ours {
-            if matches!(outcome, ChangeResult::Access) {
+            if matches!(outcome, ReplyIfChosen::Access) {
                 // Reserve half of the remaining time, so that the response arrives before the timeout.
                 let left = self.deadline.since(cx.now.mono);
                 self.deadline = cx.now.mono + ACCESS_CONFIRM_TIMEOUT.min(left / 2);
@@ -226,7 +226,7 @@ impl ConfigChangeOp {
             let nodes = self.unconfirmed_nodes(cx);
             self.confirmations
                 .call_all(cx, nodes, &ConfirmEpoch { epoch });
-            self.confirmations.set_timer(
+            self.confirmations.start_resend_timer(
                 cx,
                 ResendTimer::fixed_interval(cx.limits.replica_timeout_max / 2),
             );
@@ -244,7 +244,7 @@ impl ConfigChangeOp {
     }
 
     /// Counts this node as having confirmed the chosen configuration.
-    pub(crate) fn confirm_locally(&mut self, cx: &mut Cx<'_>) -> Flow {
+    pub(crate) fn count_own_confirmation(&mut self, cx: &mut Cx<'_>) -> Flow {
         self.confirmations.record_response(cx.cluster.me, ());
         self.reply_if_confirmed(cx)
     }
@@ -253,7 +253,7 @@ impl ConfigChangeOp {
         let ChangeState::Propagating { outcome, epoch } = &self.state else {
             return self.wait_for_next_timeout();
         };
-        if let ChangeResult::Bucket(bucket) = outcome
+        if let ReplyIfChosen::Bucket(bucket) = outcome
             && cx
                 .cluster
                 .catalogue
@@ -276,18 +276,18 @@ impl ConfigChangeOp {
         let is_up = |node| cx.cluster.is_up(node);
         let is_confirmed = is_majority && !self.unconfirmed_nodes(cx).into_iter().any(is_up);
         let response = match outcome {
-            ChangeResult::Bucket(info) if is_confirmed => Response::Bucket((**info).clone()),
-            ChangeResult::Access if is_confirmed || self.deadline <= cx.now.mono => {
+            ReplyIfChosen::Bucket(info) if is_confirmed => Response::Bucket((**info).clone()),
+            ReplyIfChosen::Access if is_confirmed || self.deadline <= cx.now.mono => {
                 Response::Access(Box::new(AccessReply {
                     rules: cx.cluster.access.rules().clone(),
                     in_use: Vec::new(),
                     unconfirmed: cx.cluster.node_names(self.unconfirmed_nodes(cx)),
                 }))
             }
-            ChangeResult::Version if is_confirmed => {
-                Response::Maintenance(MaintenanceReply::Finalize(cx.cluster.version()))
-            }
-            ChangeResult::Bucket(_) | ChangeResult::Access | ChangeResult::Version => {
+            ReplyIfChosen::Version if is_confirmed => Response::Maintenance(
+                MaintenanceReply::Finalize(cx.cluster.cluster_format_version()),
+            ),
+            ReplyIfChosen::Bucket(_) | ReplyIfChosen::Access | ReplyIfChosen::Version => {
                 return self.wait_for_next_timeout();
             }
         };
@@ -341,7 +341,9 @@ impl ConfigChangeOp {
                 ErrorBody::new(ErrorCode::UnknownOutcome, message)
             }
             ChangeState::Propagating { .. } => {
-                let unconfirmed = cx.cluster.names_with_conditions(self.unconfirmed_nodes(cx));
+                let unconfirmed = cx
+                    .cluster
+                    .format_nodes_with_health(self.unconfirmed_nodes(cx));
                 let message = format!(
                     "the change to {subject} is committed, but not confirmed by {unconfirmed}; those nodes \
                      will apply it when they are reachable again"
@@ -354,7 +356,7 @@ impl ConfigChangeOp {
     fn on_timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
         if self.deadline <= cx.now.mono {
             if let ChangeState::Propagating {
-                outcome: ChangeResult::Access,
+                outcome: ReplyIfChosen::Access,
                 ..
             } = self.state
             {

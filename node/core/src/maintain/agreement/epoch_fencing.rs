@@ -129,7 +129,7 @@ impl EpochFencing {
         let config = &cx.cluster.config;
         if config.epoch < epoch {
             cx.out
-                .event(Event::Covered(CoveragePoint::RequestPostponed));
+                .emit_event(Event::Covered(CoveragePoint::RequestPostponed));
             self.postpone_message(cx, from, message);
             return false;
         }
@@ -161,7 +161,7 @@ impl EpochFencing {
 
     /// Handles a peer's rejection of a message for an epoch mismatch. The message is resent once this node
     /// has the newer of the two configurations. Returns the peer's configuration if it is the newer one.
-    pub(crate) fn on_stale_rejection(
+    pub(crate) fn on_epoch_mismatch_reply(
         &mut self,
         cx: &mut Cx<'_>,
         operations: &mut Operations,
@@ -195,7 +195,7 @@ impl EpochFencing {
 
     /// Takes this node's messages that peers rejected because it did not know the current
     /// configuration yet.
-    pub(crate) fn take_rejected_messages(&mut self) -> Vec<(NodeId, RpcId)> {
+    pub(crate) fn take_messages_to_resend(&mut self) -> Vec<(NodeId, RpcId)> {
         std::mem::take(&mut self.rejected)
     }
 
@@ -214,7 +214,7 @@ impl EpochFencing {
         record_key: &RecordKey,
     ) -> bool {
         !self.fenced_writes.is_empty()
-            && self.take_fenced_write(node, id)
+            && self.take_write_began_in_old_epoch(node, id)
             && cx
                 .cluster
                 .config
@@ -223,7 +223,7 @@ impl EpochFencing {
 
     /// True if a peer's write was in progress when this node adopted the current configuration. Call
     /// it once per response to the write: it consumes an entry of `fenced_writes`.
-    fn take_fenced_write(&mut self, node: NodeId, id: RpcId) -> bool {
+    fn take_write_began_in_old_epoch(&mut self, node: NodeId, id: RpcId) -> bool {
         let Some(count) = self.fenced_writes.get_mut(&(node, id)) else {
             return false;
         };

@@ -11,9 +11,11 @@ use std::collections::BTreeSet;
 
 use quorate_gossip::Instant;
 use quorate_ring::{ClusterConfig, ClusterVersion, NodeId};
-use quorate_wire::{ErrorBody, ErrorCode, MaintenanceReply, Response, upgrade::check_releases};
+use quorate_wire::{
+    ErrorBody, ErrorCode, MaintenanceReply, Response, upgrade::check_no_older_release,
+};
 
-use super::config_change::{ChangeResult, ConfigChange, ConfigChangeOp, serving_nodes};
+use super::config_change::{ConfigChange, ConfigChangeOp, ReplyIfChosen, serving_nodes};
 use crate::{
     message::rpc::{AskStatus, RaiseDataDirVersion},
     runtime::{
@@ -22,7 +24,7 @@ use crate::{
         resend_timer::ResendTimer,
         scatter_gather::Gather,
     },
-    serve::admin::status::{has_left, recently_departed},
+    serve::admin::status::{has_left_ring, recently_departed},
 };
 
 const RETRY_ADVICE: &str =
@@ -39,8 +41,8 @@ struct FinalizeOp {
 
 /// Starts to finalize the upgrade, or responds immediately if it is already finalized.
 pub(crate) fn begin(cx: &mut Cx<'_>, origin: Origin, timeout_ms: u32) {
-    if cx.cluster.version() == ClusterVersion::NEWEST {
-        let reply = MaintenanceReply::Finalize(cx.cluster.version());
+    if cx.cluster.cluster_format_version() == ClusterVersion::NEWEST {
+        let reply = MaintenanceReply::Finalize(cx.cluster.cluster_format_version());
         return cx.reply(origin, Response::Maintenance(reply));
     }
     let handle = cx.out.new_op_handle();
@@ -51,7 +53,7 @@ pub(crate) fn begin(cx: &mut Cx<'_>, origin: Origin, timeout_ms: u32) {
         raise_calls: Gather::new_with_separate_ids(handle),
     };
     op.releases.call_all(cx, required_nodes(cx), &AskStatus);
-    op.releases.set_timer(
+    op.releases.start_resend_timer(
         cx,
         ResendTimer::fixed_interval(cx.limits.replica_timeout_max / 2),
     );
@@ -61,7 +63,7 @@ pub(crate) fn begin(cx: &mut Cx<'_>, origin: Origin, timeout_ms: u32) {
 /// Returns the nodes that must take part. Former members that are down are exempt: they may never return.
 fn required_nodes(cx: &Cx<'_>) -> BTreeSet<NodeId> {
     let mut nodes = serving_nodes(cx);
-    nodes.retain(|node| cx.cluster.is_up(*node) || !has_left(cx.cluster, *node));
+    nodes.retain(|node| cx.cluster.is_up(*node) || !has_left_ring(cx.cluster, *node));
     let former = recently_departed(cx.cluster).map(|member| member.id);
     nodes.extend(former.filter(|node| cx.cluster.is_up(*node)));
     nodes
@@ -71,7 +73,7 @@ fn required_nodes(cx: &Cx<'_>) -> BTreeSet<NodeId> {
 pub(super) fn plan_finalized_config(
     cx: &Cx<'_>,
     raised: &BTreeSet<NodeId>,
-) -> Result<(ClusterConfig, ChangeResult), ErrorBody> {
+) -> Result<(ClusterConfig, ReplyIfChosen), ErrorBody> {
     let missing = cx
         .cluster
         .node_names(required_nodes(cx).difference(raised).copied());
@@ -82,24 +84,35 @@ pub(super) fn plan_finalized_config(
         );
         return Err(ErrorBody::new(ErrorCode::UnknownOutcome, message));
     }
-    let config = cx.cluster.config.with_version(ClusterVersion::NEWEST);
-    Ok((config, ChangeResult::Version))
+    let config = cx
+        .cluster
+        .config
+        .with_cluster_version(ClusterVersion::NEWEST);
+    Ok((config, ReplyIfChosen::Version))
 }
 
 impl FinalizeOp {
     fn check_node_releases(&mut self, cx: &mut Cx<'_>) -> Flow {
-        if cx.now.mono < self.deadline && self.releases.pending().any(|node| cx.cluster.is_up(node))
+        if cx.now.mono < self.deadline
+            && self
+                .releases
+                .pending_nodes()
+                .any(|node| cx.cluster.is_up(node))
         {
             return self.wait_for_next_timeout();
         }
-        if let Err(error) = check_releases(self.releases.responses().map(|(_, status)| status)) {
+        if let Err(error) =
+            check_no_older_release(self.releases.responses().map(|(_, status)| status))
+        {
             return cx.fail_with(self.origin, error);
         }
         if !self.releases.is_complete() {
             let message = format!(
                 "cannot finalize the upgrade: no response from {}; nothing was changed. Start every node \
                  with the new release, or remove those that are lost (quorate ring stage remove NODE --dead)",
-                cx.cluster.node_names(self.releases.pending()).join(", ")
+                cx.cluster
+                    .node_names(self.releases.pending_nodes())
+                    .join(", ")
             );
             return cx.fail_with(self.origin, ErrorBody::new(ErrorCode::Unavailable, message));
         }
@@ -127,7 +140,10 @@ impl FinalizeOp {
         if cx.now.mono < self.deadline {
             return self.wait_for_next_timeout();
         }
-        let unconfirmed = cx.cluster.node_names(self.raise_calls.pending()).join(", ");
+        let unconfirmed = cx
+            .cluster
+            .node_names(self.raise_calls.pending_nodes())
+            .join(", ");
         let message =
             format!("finalizing has begun, but was not confirmed by {unconfirmed}. {RETRY_ADVICE}");
         cx.fail_with(

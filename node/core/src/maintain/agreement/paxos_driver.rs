@@ -103,7 +103,8 @@ impl PaxosDriver {
         let voters = cx.cluster.config.voters.iter().map(|voter| voter.node);
         let voters: Vec<NodeId> = voters.collect();
         let quorum = votes_needed(cx, voters.len());
-        let until = deadline.unwrap_or_else(|| cx.now.mono + scaled_timeout(cx, PROPOSAL_TIMEOUT));
+        let until = deadline
+            .unwrap_or_else(|| cx.now.mono + timeout_for_cluster_size(cx, PROPOSAL_TIMEOUT));
         self.proposal = Some(Proposal {
             proposer: Proposer::new(epoch.get(), voters, quorum, value, own),
             retry_at: cx.now.mono,
@@ -122,7 +123,7 @@ impl PaxosDriver {
             if std::mem::take(&mut proposal.needs_ballot) {
                 self.round = self.round.max(proposal.proposer.begin_ballot().round);
             }
-            let interval = scaled_timeout(cx, RESEND_INTERVAL);
+            let interval = timeout_for_cluster_size(cx, RESEND_INTERVAL);
             proposal.retry_at = cx.now.mono + (interval + cx.jitter(interval));
             send_ballot(cx, &proposal.proposer);
         }
@@ -171,7 +172,7 @@ impl PaxosDriver {
         );
         let respond = AfterPersistAction::Send(from, Box::new(Message::Ring { id, message }));
         let write = Write::put_meta(META_PAXOS_ACCEPTOR_KEY, acceptor.to_bytes());
-        cx.out.persist(vec![write], respond);
+        cx.out.persist_node_state(vec![write], respond);
     }
 
     /// Counts a vote on this node's ballot. Returns the chosen value if the vote completes phase 2.
@@ -192,7 +193,7 @@ impl PaxosDriver {
             ProposerStep::Propose(..) => send_ballot(cx, &proposal.proposer),
             ProposerStep::Preempted => {
                 proposal.needs_ballot = true;
-                let backoff = backoff(cx);
+                let backoff = preempted_backoff_max(cx);
                 let mut pause = cx.jitter(backoff);
                 if proposal.yields_to_rivals {
                     pause += proposal_stagger_delay(cx);
@@ -260,10 +261,10 @@ impl PaxosDriver {
     /// True once `delay` plus this node's `proposal_stagger_delay` has passed since the first call.
     pub(super) fn is_turn_to_propose(&mut self, cx: &Cx<'_>, delay: Duration) -> bool {
         let since = *self.waiting_since.get_or_insert(cx.now.mono);
-        since + (proposal_stagger_delay(cx) + scaled_timeout(cx, delay)) <= cx.now.mono
+        since + (proposal_stagger_delay(cx) + timeout_for_cluster_size(cx, delay)) <= cx.now.mono
     }
 
-    pub(super) const fn cancel_proposal_turn(&mut self) {
+    pub(super) const fn reset_proposal_stagger(&mut self) {
         self.waiting_since = None;
     }
 
@@ -282,7 +283,7 @@ impl PaxosDriver {
 /// Sends the ballot's current Paxos message to the voters that have not responded to it.
 fn send_ballot(cx: &mut Cx<'_>, proposer: &Proposer) {
     let epoch = RingEpoch::new(proposer.epoch());
-    let Some((ballot, value, pending)) = proposer.pending_request() else {
+    let Some((ballot, value, pending)) = proposer.ballot_request_to_resend() else {
         return;
     };
     for node in pending {
@@ -309,7 +310,7 @@ fn votes_needed(cx: &Cx<'_>, voters: usize) -> usize {
         .config
         .member_data_dir_id(cx.cluster.me)
         .is_some();
-    if is_voter && voters != 1 && cx.must_rebuild() {
+    if is_voter && voters != 1 && cx.must_rebuild_local_data() {
         voters - majority + 1
     } else {
         majority
@@ -318,7 +319,7 @@ fn votes_needed(cx: &Cx<'_>, voters: usize) -> usize {
 
 /// Scales a Paxos timeout by the cluster's size. A ballot costs every voter a connection and a disk write, so
 /// in a large, busy cluster, rivals would otherwise start ballots faster than one can finish.
-fn scaled_timeout(cx: &Cx<'_>, time: Duration) -> Duration {
+fn timeout_for_cluster_size(cx: &Cx<'_>, time: Duration) -> Duration {
     let slowdown = cx
         .cluster
         .config
@@ -336,14 +337,14 @@ fn proposal_stagger_delay(cx: &Cx<'_>) -> Duration {
     let mut up = voters.iter().filter(|voter| cx.cluster.is_up(voter.node));
     let rank = up.position(|voter| voter.node == cx.cluster.me);
     let rank = u32::try_from(rank.unwrap_or(voters.len())).unwrap_or(u32::MAX);
-    scaled_timeout(cx, Duration::from_secs(1)).saturating_mul(rank)
+    timeout_for_cluster_size(cx, Duration::from_secs(1)).saturating_mul(rank)
 }
 
 /// Returns the maximum random backoff of a preempted proposer. A ballot needs two undisturbed round trips,
 /// and any voter may compete. Across sites, `RESEND_INTERVAL` alone would cause a livelock.
-fn backoff(cx: &Cx<'_>) -> Duration {
+fn preempted_backoff_max(cx: &Cx<'_>) -> Duration {
     let voters = cx.cluster.config.voters.iter().map(|voter| voter.node);
     let remote = voters.filter(|node| cx.cluster.is_in_remote_site(*node));
     let round_trips: Duration = remote.map(|node| cx.cluster.gossip.round_trip(node)).sum();
-    scaled_timeout(cx, (RESEND_INTERVAL + round_trips * 3).min(BACKOFF_MAX))
+    timeout_for_cluster_size(cx, (RESEND_INTERVAL + round_trips * 3).min(BACKOFF_MAX))
 }

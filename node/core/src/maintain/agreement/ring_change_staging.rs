@@ -23,11 +23,11 @@ use crate::{
 
 /// This node's copy of the staged ring changes.
 #[derive(Debug)]
-pub(crate) struct Staging {
+pub(crate) struct RingChangeStaging {
     staged: StagedChanges,
 }
 
-impl Staging {
+impl RingChangeStaging {
     pub(crate) fn new(stored: Option<StagedChanges>, epoch: RingEpoch) -> Self {
         let current = stored.filter(|staged| epoch <= staged.base_epoch());
         let staged = current.unwrap_or_else(|| StagedChanges::new(epoch));
@@ -45,7 +45,7 @@ impl Staging {
 
     /// Adds an operator's change to the staged ring changes. On an error, stages no part of it.
     pub(super) fn stage(&mut self, cx: &Cx<'_>, change: &StagedChange) -> Result<(), ErrorBody> {
-        let changes = resolve_staged_change(cx, change)?;
+        let changes = expand_into_ring_changes(cx, change)?;
         if cx.cluster.config.phase != Phase::Stable && !removes_lost_nodes(cx, change) {
             return Err(change_in_progress_error(cx));
         }
@@ -106,7 +106,7 @@ impl Staging {
         let Ok(theirs) = StagedChanges::from_bytes(bytes) else {
             return cx
                 .out
-                .event(Event::UnreadableMetadata("a peer's staged ring changes"));
+                .emit_event(Event::UnreadableMetadata("a peer's staged ring changes"));
         };
         let changed = self.staged.merge(&theirs);
         if id != RpcId(0) {
@@ -119,11 +119,15 @@ impl Staging {
     pub(super) fn persist_staged_changes(&self, cx: &mut Cx<'_>, waiter: StagedRingChangesWaiter) {
         let write = Write::put_meta(META_STAGED_CHANGES_KEY, self.staged.to_bytes().into());
         cx.out
-            .persist(vec![write], AfterPersistAction::ChangesStaged(waiter));
+            .persist_node_state(vec![write], AfterPersistAction::ChangesStaged(waiter));
     }
 
     /// Confirms to the waiting node, if any, that the staged changes are on disk.
-    pub(crate) fn on_stored(&self, cx: &mut Cx<'_>, waiter: StagedRingChangesWaiter) {
+    pub(crate) fn confirm_staged_changes_stored(
+        &self,
+        cx: &mut Cx<'_>,
+        waiter: StagedRingChangesWaiter,
+    ) {
         if let StagedRingChangesWaiter::Peer(node, id) = waiter {
             cx.send_ring_message(node, id, RingMessage::StagedAck(self.staged_changes_hash()));
         }
@@ -140,7 +144,7 @@ impl Staging {
                 // A revocation or bulk load must not undo the staged removal of a stolen or dead node.
                 Phase::Moving | Phase::Switched
                     if *config == before.with_access_rules(config.access.clone())
-                        || *config == before.with_version(config.version)
+                        || *config == before.with_cluster_version(config.version)
                         || *config
                             == before.with_buckets(config.buckets.clone(), before.note.clone()) =>
                 {
@@ -186,7 +190,7 @@ fn removes_lost_nodes(cx: &Cx<'_>, change: &StagedChange) -> bool {
 }
 
 /// Converts an operator's staged change into ring changes, filling in new nodes' address, zone and weight.
-fn resolve_staged_change(cx: &Cx<'_>, change: &StagedChange) -> Result<Vec<Change>, ErrorBody> {
+fn expand_into_ring_changes(cx: &Cx<'_>, change: &StagedChange) -> Result<Vec<Change>, ErrorBody> {
     let record = |name: &str, zone: Option<&str>, weight: Option<u32>| {
         let id = NodeId::from_name(name);
         // A node that has just left the ring is still listed in the configuration's old ring.

@@ -12,8 +12,8 @@ use quorate_ring::{Change, ChangePlan, ClusterConfig, Phase, RingEpoch};
 use quorate_wire::{Cause, ErrorBody, ErrorCode, Limit, Response, RingRequest, RingStatus};
 
 use super::{
-    ConfigAgreement, OperatorRequest,
-    ring_change_staging::{Staging, conflict_error, invalid_argument_error},
+    ConfigAgreement, PendingOperatorProposal,
+    ring_change_staging::{RingChangeStaging, conflict_error, invalid_argument_error},
     ring_status::{plan_reply, ring_status},
     staged_changes_broadcast::StageBroadcastOp,
     strong_version_floors::catalogue_for_epoch,
@@ -21,7 +21,7 @@ use super::{
 use crate::{
     effect::outbox::StagedRingChangesWaiter,
     maintain::{
-        data_directory::directory_state::DirectoryState,
+        data_directory::directory_state::DirectoryTrustState,
         ring_change_reports::{LiveVoterCount, ProgressReports},
     },
     message::{Principal, ring_change::RingChangeProgress},
@@ -36,19 +36,19 @@ use crate::{
 const FORCED_EPOCH_SKIP: u64 = 1_000;
 
 /// One request of an operator, and the parts of the node that it borrows.
-pub(crate) struct RingCommand<'a> {
+pub(crate) struct RingCommandHandler<'a> {
     pub(crate) origin: Origin,
     pub(crate) principal: &'a Principal,
     pub(crate) deadline: Instant,
-    pub(crate) staging: &'a mut Staging,
+    pub(crate) staging: &'a mut RingChangeStaging,
     pub(crate) agreement: &'a mut ConfigAgreement,
-    pub(crate) directory: &'a mut DirectoryState,
+    pub(crate) directory: &'a mut DirectoryTrustState,
     pub(crate) reports: &'a ProgressReports,
     /// This node's own report.
     pub(crate) own_progress: &'a RingChangeProgress,
 }
 
-impl RingCommand<'_> {
+impl RingCommandHandler<'_> {
     pub(crate) fn run(
         mut self,
         cx: &mut Cx<'_>,
@@ -115,7 +115,11 @@ impl RingCommand<'_> {
         }
         self.check_joiners_empty(cx, &plan)?;
         self.check_all_on_new_ring(cx, &plan)?;
-        let changes = self.staging.staged().changes().map(Change::describe);
+        let changes = self
+            .staging
+            .staged()
+            .changes()
+            .map(Change::to_cli_arguments);
         let mut note = changes.collect::<Vec<_>>().join(", ");
         if force.is_some() {
             note = format!("FORCED by {}: {note}", self.principal.name);
@@ -133,7 +137,7 @@ impl RingCommand<'_> {
         if is_loss {
             catalogue.raise_strong_version_floors();
         }
-        let mut config = plan.starting_config(&stable, note, uuid);
+        let mut config = plan.config_that_begins_change(&stable, note, uuid);
         config.epoch = epoch;
         if is_loss || !config.ring.placement_rules().is_empty() {
             config.buckets = catalogue.to_bytes().into();
@@ -142,7 +146,7 @@ impl RingCommand<'_> {
         if let Some(cluster) = force {
             check_may_force(cx, cluster, voters)?;
             self.agreement
-                .force_commit(cx, self.directory, self.origin, config);
+                .force_config_without_vote(cx, self.directory, self.origin, config);
             return Ok(());
         }
         self.check_may_propose(cx, voters)?;
@@ -157,7 +161,7 @@ impl RingCommand<'_> {
     fn abort_ring_change(&mut self, cx: &mut Cx<'_>) -> Result<(), ErrorBody> {
         let config = &cx.cluster.config;
         let uuid = |node| self.reports.directory_uuid_of(cx, self.directory, node);
-        let Some(aborted) = config.abort_change(uuid) else {
+        let Some(aborted) = config.abort_ring_change(uuid) else {
             let message = match config.phase {
                 Phase::Switched => {
                     "the change cannot be aborted, because reads already use the new ring. If \
@@ -184,7 +188,7 @@ impl RingCommand<'_> {
         let origin = self.origin;
         self.agreement.propose_for_operator(
             cx,
-            OperatorRequest { origin, follow_up },
+            PendingOperatorProposal { origin, follow_up },
             config,
             self.deadline,
         );

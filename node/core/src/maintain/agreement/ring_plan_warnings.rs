@@ -19,7 +19,7 @@ use crate::{
 };
 
 /// The facts that the warnings are based on.
-pub(super) struct PlanWarnings<'a> {
+pub(super) struct PlanWarningInputs<'a> {
     pub(super) old: &'a Ring,
     pub(super) plan: &'a ChangePlan,
     pub(super) buckets: &'a [BucketInfo],
@@ -44,7 +44,7 @@ pub(super) fn estimate_partition_bytes(
 }
 
 /// Names the kinds of request that fail in this bucket without a write quorum.
-fn requests_needing_write_quorum(bucket: &BucketInfo) -> &'static str {
+fn describe_write_quorum_requests(bucket: &BucketInfo) -> &'static str {
     if mode::bucket_rules(bucket).uses_consensus() {
         "reads and writes"
     } else {
@@ -128,7 +128,7 @@ pub(super) fn describe_site_loss_impact(ring: &Ring, buckets: &[BucketInfo]) -> 
         .collect()
 }
 
-impl PlanWarnings<'_> {
+impl PlanWarningInputs<'_> {
     pub(super) fn warnings(&self) -> Vec<String> {
         let mut warnings = self.lost_key_warnings();
         warnings.extend(self.lost_site_warnings());
@@ -262,7 +262,7 @@ impl PlanWarnings<'_> {
             let token = Token::new(*new.partitions().token_range(partition).start());
             let partition = ring.partitions().partition_of_token(token);
             let quorum = |site| {
-                Quorum::for_site(
+                Quorum::for_local_site(
                     Threshold::default_for_writes(bucket),
                     ring,
                     partition,
@@ -282,7 +282,7 @@ impl PlanWarnings<'_> {
             });
             let short = short.count();
             if short != 0 {
-                let affected = requests_needing_write_quorum(bucket);
+                let affected = describe_write_quorum_requests(bucket);
                 let name = &bucket.name;
                 warnings.push(format!(
                     "{affected} of bucket {name} fail in {short} partitions while data moves: they \
@@ -348,7 +348,7 @@ mod tests {
             w,
             ..BucketInfo::default()
         };
-        let plan_warnings = PlanWarnings {
+        let plan_warnings = PlanWarningInputs {
             old: &config.ring,
             plan: &plan,
             buckets: &[bucket],

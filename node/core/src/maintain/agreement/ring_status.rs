@@ -5,7 +5,7 @@ use quorate_ring::{Change, ChangePlan, NodeId, Phase, ReplicaMove, StagedChanges
 use quorate_wire::{BucketInfo, PlanMove, PlanNode, RingPlan, RingStatus, TransferRow};
 
 use super::ring_plan_warnings::{
-    PlanWarnings, describe_quorum_changes, describe_site_loss_impact, estimate_partition_bytes,
+    PlanWarningInputs, describe_quorum_changes, describe_site_loss_impact, estimate_partition_bytes,
 };
 use crate::{
     cluster::is_ring_member,
@@ -57,7 +57,7 @@ pub(crate) fn ring_status(
         epoch: config.epoch.get(),
         state: cx.cluster.config.phase,
         note: config.note.clone(),
-        staged: staged.changes().map(Change::describe).collect(),
+        staged: staged.changes().map(Change::to_cli_arguments).collect(),
         forgotten: false,
         transfers: rows.collect(),
     }
@@ -89,7 +89,7 @@ pub(super) fn plan_reply(
         .old
         .sites()
         .chain(plan.ring.sites())
-        .any(|site| site != plan.old.home_site());
+        .any(|site| site != plan.old.default_bucket_site());
     let nodes = plan
         .replicas_per_node
         .iter()
@@ -109,15 +109,15 @@ pub(super) fn plan_reply(
             moves_out: count(&|step| step.from == *node),
         });
     let digest = &plan.digest;
-    let commit = if plan.needs_force(&cx.cluster.ring) {
+    let commit = if plan.declares_majority_dead(&cx.cluster.ring) {
         format!("quorate ring commit --force {} {digest}", cx.cluster.name)
     } else {
         format!("quorate ring commit {digest}")
     };
-    let buckets = planned_buckets(cx, plan);
+    let buckets = buckets_after_plan(cx, plan);
     RingPlan {
         epoch: config.epoch.get(),
-        staged: staged.changes().map(Change::describe).collect(),
+        staged: staged.changes().map(Change::to_cli_arguments).collect(),
         digest: digest.clone(),
         commit,
         partitions: plan.ring.partitions().count(),
@@ -147,10 +147,10 @@ fn plan_warnings(
         .iter()
         .copied()
         .filter(|node| !cx.cluster.is_up(*node));
-    let plan_warnings = PlanWarnings {
+    let plan_warnings = PlanWarningInputs {
         old: &plan.old,
         plan,
-        buckets: &planned_buckets(cx, plan),
+        buckets: &buckets_after_plan(cx, plan),
         down: down.collect(),
         reports,
         name: &|node| cx.cluster.node_name(node),
@@ -178,7 +178,7 @@ fn plan_warnings(
 }
 
 /// Returns the buckets as they are after a plan.
-fn planned_buckets(cx: &Cx<'_>, plan: &ChangePlan) -> Vec<BucketInfo> {
+fn buckets_after_plan(cx: &Cx<'_>, plan: &ChangePlan) -> Vec<BucketInfo> {
     let mut catalogue = cx.cluster.catalogue.clone();
     catalogue.set_placements(&plan.ring, &plan.buckets);
     catalogue.list()

@@ -40,7 +40,7 @@ impl StageBroadcastOp {
         let members = cx.cluster.ring.members().iter().map(|member| member.id);
         let mut store_calls = Gather::new(handle);
         store_calls.call_all(cx, members, &StoreStagedRingChanges(staged));
-        store_calls.set_timer(
+        store_calls.start_resend_timer(
             cx,
             ResendTimer::fixed_interval(cx.limits.replica_timeout_max / 2),
         );
@@ -63,7 +63,7 @@ impl StageBroadcastOp {
         is_enough
             && !self
                 .store_calls
-                .pending()
+                .pending_nodes()
                 .any(|node| cx.cluster.is_up(node))
     }
 
@@ -71,7 +71,8 @@ impl StageBroadcastOp {
         let message = format!(
             "the staged changes were not confirmed by {}, but may still propagate. Run the same \
              command again",
-            cx.cluster.names_with_conditions(self.store_calls.pending()),
+            cx.cluster
+                .format_nodes_with_health(self.store_calls.pending_nodes()),
         );
         cx.fail_with(
             self.origin,

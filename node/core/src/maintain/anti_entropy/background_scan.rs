@@ -9,7 +9,7 @@ use quorate_wire::JobProgress;
 use super::AntiEntropy;
 use crate::{
     effect::{node_io::ClockReading, observability_event::Event, outbox::ScanPurpose},
-    maintain::expiry::Expiry,
+    maintain::expiry::ExpiryScheduler,
     message::maintenance::ScrubProgress,
     runtime::{background_throttle::BackgroundJob, context::Cx},
     storage::{IoId, RecordKey, ScanResult},
@@ -19,7 +19,7 @@ impl AntiEntropy {
     /// Requests from the store the next page of the scan that builds, corrects or audits the Merkle tree.
     pub(super) fn scan_next_page(&mut self, cx: &mut Cx<'_>) {
         let now = cx.now.mono;
-        let audit = self.scrub.is_due(now);
+        let audit = self.scrub.is_next_page_due(now);
         if now < self.scan_paused_until || (!self.forest.has_leaves_to_scan() && !audit) {
             return;
         }
@@ -38,7 +38,7 @@ impl AntiEntropy {
     pub(super) fn on_tree_scan_page(
         &mut self,
         cx: &mut Cx<'_>,
-        expiry: &mut Expiry,
+        expiry: &mut ExpiryScheduler,
         recovering: usize,
         io_id: IoId,
         items: ScanResult<'_>,
@@ -63,18 +63,18 @@ impl AntiEntropy {
         let bytes = sizes.sum();
         let records = items.as_ref().map_or(0, Vec::len);
         self.scrub
-            .record_page(records, bytes, findings.corrupt_keys);
+            .tally_scanned_page(records, bytes, findings.corrupt_keys);
         self.scrub.reread_corrupt(cx, recovering);
         for (key, local_state) in &findings.records {
-            expiry.check_overdue_cleanup(cx, key, local_state);
+            expiry.verify_due_row_if_overdue(cx, key, local_state);
         }
         if let Some(span) = findings.suspect_span {
             self.sections
-                .invalidate_range(self.forest.depth().token_range(span));
+                .invalidate_range(self.forest.depth().token_range_of_leaves(span));
         }
         if findings.corrected_leaves > 0 {
             let leaves = findings.corrected_leaves;
-            cx.out.event(Event::TreeCorrected { leaves });
+            cx.out.emit_event(Event::TreeCorrected { leaves });
         }
         if let Some(command) = findings.next {
             cx.out.queue_store_scan(ScanPurpose::Trees, command);
@@ -86,7 +86,8 @@ impl AntiEntropy {
             .max(Duration::from_millis(1));
         let pause = cx.governor.pause_after_step(BackgroundJob::Scrub, took);
         self.scan_paused_until = now + pause;
-        self.scrub.advance(cx, self.forest.next_scan_token(), bytes);
+        self.scrub
+            .advance(cx, self.forest.scan_resume_token(), bytes);
         if findings.is_pass_complete {
             self.scrub.on_scan_complete(cx);
             expiry.on_scrub_ended(now);
@@ -95,9 +96,9 @@ impl AntiEntropy {
 
     /// Schedules a rescan of the Merkle leaf that holds this token, because a record in the leaf is
     /// unreadable or suspect.
-    pub(crate) fn invalidate_leaf_of(&mut self, token: u64) {
+    pub(crate) fn schedule_leaf_rescan(&mut self, token: u64) {
         self.forest
-            .mark_for_rescan(self.forest.depth().leaf_of(token));
+            .mark_for_rescan(self.forest.depth().leaf_of_token(token));
     }
 
     /// Returns the progress of the scrub, the scan of all records for corruption. With `begin`, first
@@ -106,7 +107,7 @@ impl AntiEntropy {
         let now = cx.now.mono;
         if begin {
             if self.scrub.request_pass(now) {
-                self.forest.set_audit_position(0);
+                self.forest.move_hash_audit_to_token(0);
             }
             self.scan_paused_until = now;
         }
@@ -121,7 +122,7 @@ impl AntiEntropy {
     /// True once the scrub (a scan of all records) that was requested under the number `request_seq` has
     /// finished.
     pub(crate) fn is_requested_scrub_done(&self, request_seq: u64) -> bool {
-        self.scrub.has_completed(request_seq) && self.forest.next_dropped_bucket().is_none()
+        self.scrub.is_request_fulfilled(request_seq) && self.forest.next_dropped_bucket().is_none()
     }
 
     /// How many milliseconds ago the last scrub ended.

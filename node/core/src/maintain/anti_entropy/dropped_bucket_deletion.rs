@@ -11,9 +11,12 @@ use quorate_gossip::Instant;
 use super::merkle::forest::MerkleForest;
 use crate::{
     effect::{observability_event::Event, outbox::ScanPurpose},
-    model::key::successor,
-    replica::{Caller, Job, JobResult},
-    runtime::{background_throttle::BackgroundJob, context::Cx, derived_tables::BACKOFF},
+    model::key::next_store_key,
+    replica::{Job, JobRequester, JobResult},
+    runtime::{
+        background_throttle::BackgroundJob, context::Cx,
+        derived_tables::BLOCKED_MAINTENANCE_BACKOFF,
+    },
     storage::{BucketId, Command, IoId, RecordKey, ScanBounds, ScanResult, Table},
 };
 
@@ -118,12 +121,12 @@ impl BucketDeleter {
         let Some(deletion) = &mut self.0 else { return };
         let phase = std::mem::replace(
             &mut deletion.phase,
-            DeletionPhase::Paused(cx.now.mono + BACKOFF),
+            DeletionPhase::Paused(cx.now.mono + BLOCKED_MAINTENANCE_BACKOFF),
         );
         // Retry after the backoff: the store repairs a corrupt file automatically.
         let Ok(page) = page else { return };
         let last = page.last().filter(|_| more);
-        deletion.next_key = last.map(|(key, _)| successor(key)).unwrap_or_default();
+        deletion.next_key = last.map(|(key, _)| next_store_key(key)).unwrap_or_default();
         let keys: Vec<_> = page
             .iter()
             .filter_map(|(key, _)| RecordKey::parse(key))
@@ -135,7 +138,11 @@ impl BucketDeleter {
             };
             cx.batch_replica_jobs(|cx| {
                 for key in &keys {
-                    cx.submit_job_for(Caller::AntiEntropy(DELETE_TASK_ID), key, Job::Remove);
+                    cx.submit_replica_job_for(
+                        JobRequester::AntiEntropy(DELETE_TASK_ID),
+                        key,
+                        Job::Remove,
+                    );
                 }
             });
         } else if matches!(phase, DeletionPhase::Scanning { is_final: true, .. })
@@ -147,7 +154,7 @@ impl BucketDeleter {
             cx.replica
                 .forget_unowned_corruption(|key| key.bucket != deletion.bucket);
             if deletion.deleted > 0 {
-                cx.out.event(Event::DroppedBucketsPurged {
+                cx.out.emit_event(Event::DroppedBucketsPurged {
                     records: deletion.deleted,
                 });
             }
@@ -175,7 +182,7 @@ impl BucketDeleter {
         if *pending == 0 {
             let now = cx.now.mono;
             let pause = if *is_rejected {
-                BACKOFF
+                BLOCKED_MAINTENANCE_BACKOFF
             } else {
                 cx.governor
                     .pause_after_step(BackgroundJob::Expiry, now.since(deletion.page_started_at))

@@ -8,7 +8,7 @@ use super::{
     AntiEntropy, PENDING_RESPONSES_MAX,
     responses::{self, PendingResponse},
     shared_ranges,
-    tree_context::TreeContext,
+    tree_context::TreesAndSharedRanges,
 };
 use crate::{
     effect::observability_event::Event,
@@ -38,13 +38,13 @@ impl AntiEntropy {
             return;
         }
         if self.responses.len() >= PENDING_RESPONSES_MAX {
-            cx.out.event(Event::Rejected {
+            cx.out.emit_event(Event::Rejected {
                 limit: Limit::TreeAnswers,
             });
             return;
         }
         let task = self.new_task_id();
-        let trees = TreeContext {
+        let trees = TreesAndSharedRanges {
             forest: &mut self.forest,
             sections: &self.sections,
             shared_ranges: &self.shared_ranges,
@@ -158,7 +158,7 @@ impl AntiEntropy {
         } else {
             TreeReadiness::Building
         };
-        let trees = TreeContext {
+        let trees = TreesAndSharedRanges {
             forest: &mut self.forest,
             sections: &self.sections,
             shared_ranges: &self.shared_ranges,

@@ -73,14 +73,14 @@ impl PendingRequest {
 
     fn send(&mut self, cx: &mut Cx<'_>, stats: &mut SessionStats) {
         self.tries += 1;
-        self.resend_at = cx.now.mono + first_timeout(cx, self.peer) * self.tries;
+        self.resend_at = cx.now.mono + first_attempt_timeout(cx, self.peer) * self.tries;
         stats.moved_bytes += self.message.estimated_size() as u64;
         send(cx, self.peer, self.rpc, self.message.clone());
     }
 }
 
 /// Returns how long the first try of a request waits for its response.
-pub(super) fn first_timeout(cx: &Cx<'_>, peer: NodeId) -> Duration {
+pub(super) fn first_attempt_timeout(cx: &Cx<'_>, peer: NodeId) -> Duration {
     // The timeout is generous, because the peer fsyncs pushed records before responding, and may have other
     // batches queued. It is capped, because a lost request stalls this pair's repair until the timeout.
     (cx.rpc_timeout(peer) * 8).clamp(Duration::from_millis(500), Duration::from_secs(4))

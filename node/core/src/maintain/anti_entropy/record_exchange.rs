@@ -11,7 +11,7 @@ use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 
 use super::{
-    pending_request::{PendingRequest, SessionStats, first_timeout},
+    pending_request::{PendingRequest, SessionStats, first_attempt_timeout},
     record_merger::{RecordMerger, SentRecord},
 };
 use crate::{
@@ -20,7 +20,7 @@ use crate::{
         anti_entropy::{BatchLimits, TreeMessage},
     },
     model::gc_epoch::GcEpoch,
-    replica::{Caller, Job, JobResult, LocalRecord},
+    replica::{Job, JobRequester, JobResult, LocalRecord},
     runtime::context::Cx,
     storage::RecordKey,
 };
@@ -32,12 +32,12 @@ const FIRST_PULL_KEYS: usize = 64;
 
 /// Tracks the mean size of transferred records, to avoid reading more than fit into a batch.
 #[derive(Debug, Default)]
-struct RecordSizes {
+struct MeanRecordSize {
     count: usize,
     bytes: usize,
 }
 
-impl RecordSizes {
+impl MeanRecordSize {
     const fn observe_record_size(&mut self, record: &Bytes) {
         self.count += 1;
         self.bytes = self.bytes.saturating_add(record.len());
@@ -57,7 +57,7 @@ pub(super) struct RecordExchange {
     /// The id of the session, to which the replica returns the results of the jobs.
     task: u64,
     limits: BatchLimits,
-    sizes: RecordSizes,
+    sizes: MeanRecordSize,
     pulls: VecDeque<RecordKey>,
     /// The pulled keys that are pushed afterwards, so that the peer gets the merged record.
     push_after_pull: BTreeSet<RecordKey>,
@@ -78,7 +78,7 @@ impl RecordExchange {
             peer,
             task,
             limits,
-            sizes: RecordSizes::default(),
+            sizes: MeanRecordSize::default(),
             pulls: VecDeque::new(),
             push_after_pull: BTreeSet::new(),
             merger: RecordMerger::default(),
@@ -133,7 +133,7 @@ impl RecordExchange {
     }
 
     /// Removes and returns the request with this id, when its response arrives.
-    pub(super) fn take_request(&mut self, id: RpcId) -> Option<PendingRequest> {
+    pub(super) fn remove_in_flight_request(&mut self, id: RpcId) -> Option<PendingRequest> {
         let at = self
             .in_flight
             .iter()
@@ -198,7 +198,7 @@ impl RecordExchange {
             self.reading.extend(self.pushes.drain(..count));
             cx.batch_replica_jobs(|cx| {
                 for key in &self.reading {
-                    cx.submit_job_for(Caller::AntiEntropy(self.task), key, Job::Read);
+                    cx.submit_replica_job_for(JobRequester::AntiEntropy(self.task), key, Job::Read);
                 }
             });
         }
@@ -217,7 +217,8 @@ impl RecordExchange {
         response: TreeMessage,
         stats: &mut SessionStats,
     ) -> Result<(), &'static str> {
-        let is_quick = cx.now.mono.since(request.sent_at) < first_timeout(cx, self.peer) / 2;
+        let is_quick =
+            cx.now.mono.since(request.sent_at) < first_attempt_timeout(cx, self.peer) / 2;
         self.window = if is_quick {
             BATCHES_IN_FLIGHT_MAX.min(self.window + 1)
         } else {

@@ -9,7 +9,7 @@ use quorate_ring::NodeId;
 use crate::{
     effect::observability_event::Event,
     model::gc_epoch::GcEpoch,
-    replica::{Caller, Job, JobResult, Merge},
+    replica::{IncomingMerge, Job, JobRequester, JobResult},
     runtime::context::Cx,
     storage::{RecordKey, format},
 };
@@ -48,11 +48,11 @@ impl RecordMerger {
                     self.failed += 1;
                 } else if let Ok(record) = format::decode(&key, &bytes) {
                     self.in_flight += 1;
-                    let job = Job::Merge(Merge::from_peer_record(record, bytes, gc_epoch));
-                    cx.submit_job_for(Caller::AntiEntropy(task), &key, job);
+                    let job = Job::Merge(IncomingMerge::from_peer_record(record, bytes, gc_epoch));
+                    cx.submit_replica_job_for(JobRequester::AntiEntropy(task), &key, job);
                 } else {
                     self.failed += 1;
-                    cx.out.event(Event::CorruptMessage { from });
+                    cx.out.emit_event(Event::CorruptMessage { from });
                 }
             }
         });

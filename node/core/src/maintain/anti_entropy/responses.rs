@@ -8,7 +8,7 @@ use quorate_ring::{NodeId, Placement};
 
 use super::record_merger::{RecordMerger, SentRecord};
 use super::shared_ranges::batch_limits;
-use super::tree_context::TreeContext;
+use super::tree_context::TreesAndSharedRanges;
 use crate::{
     effect::outbox::ScanPurpose,
     maintain::anti_entropy::merkle::leaf_scan::{LeafScan, LeafScanMode},
@@ -19,7 +19,7 @@ use crate::{
         },
     },
     model::gc_epoch::GcEpoch,
-    replica::{Caller, Job, JobResult, LocalRecord},
+    replica::{Job, JobRequester, JobResult, LocalRecord},
     runtime::context::Cx,
     storage::{IoId, RecordKey, ScanResult},
 };
@@ -29,11 +29,11 @@ use crate::{
 pub(super) struct PendingResponse {
     pub(super) from: NodeId,
     pub(super) rpc: RpcId,
-    work: PendingWork,
+    work: ResponseWorkInProgress,
 }
 
 #[derive(Debug)]
-enum PendingWork {
+enum ResponseWorkInProgress {
     Leaves {
         io_id: IoId,
         scan: Box<LeafScan>,
@@ -50,7 +50,7 @@ enum PendingWork {
 
 /// Returns the subtrees whose local hashes differ from the peer's.
 pub(super) fn differing_subtrees(
-    trees: &TreeContext<'_>,
+    trees: &TreesAndSharedRanges<'_>,
     from: NodeId,
     placement: Placement,
     branches: &[SubtreeHash],
@@ -60,7 +60,7 @@ pub(super) fn differing_subtrees(
     let depth = trees.forest.depth();
     let hash = |prefix| {
         trie.map_or(0, |trie| {
-            trie.hash_of_intersection(depth.leaf_range(prefix), shared)
+            trie.hash_of_intersection(depth.leaves_under_prefix(prefix), shared)
         })
     };
     let differing = branches
@@ -69,7 +69,7 @@ pub(super) fn differing_subtrees(
         .filter(|branch| hash(branch.prefix) != branch.hash)
         .map(|branch| DifferingSubtree {
             prefix: branch.prefix,
-            hashes: depth.children(branch.prefix).map(hash).collect(),
+            hashes: depth.child_prefixes(branch.prefix).map(hash).collect(),
         });
     TreeMessage::Hashes {
         readiness: TreeReadiness::Ready,
@@ -86,7 +86,7 @@ impl PendingResponse {
     /// Starts to list or hash the records in these Merkle leaves. Skips leaves that the nodes do not share.
     pub(super) fn start_leaf_scan(
         cx: &mut Cx<'_>,
-        trees: &TreeContext<'_>,
+        trees: &TreesAndSharedRanges<'_>,
         (from, rpc): (NodeId, RpcId),
         placement: Placement,
         leaves: Vec<u32>,
@@ -117,7 +117,7 @@ impl PendingResponse {
         Some(Self {
             from,
             rpc,
-            work: PendingWork::Leaves {
+            work: ResponseWorkInProgress::Leaves {
                 io_id,
                 scan: Box::new(scan),
             },
@@ -132,7 +132,7 @@ impl PendingResponse {
         mut record_keys: Vec<RecordKey>,
     ) -> Self {
         record_keys.truncate(BatchLimits::CROSS_SITE_LIMITS.batch_keys);
-        let work = PendingWork::Pull {
+        let work = ResponseWorkInProgress::Pull {
             unread: record_keys.into_iter(),
             pending_reads: 0,
             bytes_left: batch_limits(cx.cluster, from).batch_bytes,
@@ -145,7 +145,7 @@ impl PendingResponse {
     pub(super) fn start_push_response(from: NodeId, rpc: RpcId, records: Vec<SentRecord>) -> Self {
         let mut merger = RecordMerger::default();
         merger.waiting = records.into();
-        let work = PendingWork::Push(merger);
+        let work = ResponseWorkInProgress::Push(merger);
         Self { from, rpc, work }
     }
 
@@ -157,7 +157,7 @@ impl PendingResponse {
         gc_epoch: GcEpoch,
     ) {
         match &mut self.work {
-            PendingWork::Pull {
+            ResponseWorkInProgress::Pull {
                 pending_reads,
                 bytes_left,
                 records,
@@ -191,10 +191,10 @@ impl PendingResponse {
                     *bytes_left = 0;
                 }
             }
-            PendingWork::Push(merger) => {
+            ResponseWorkInProgress::Push(merger) => {
                 merger.on_job_done(&done);
             }
-            PendingWork::Leaves { .. } => {}
+            ResponseWorkInProgress::Leaves { .. } => {}
         }
     }
 
@@ -203,12 +203,12 @@ impl PendingResponse {
     pub(super) fn on_page_scanned(
         &mut self,
         cx: &mut Cx<'_>,
-        trees: &mut TreeContext<'_>,
+        trees: &mut TreesAndSharedRanges<'_>,
         io_id: IoId,
         items: ScanResult<'_>,
         more: bool,
     ) -> Option<bool> {
-        let PendingWork::Leaves { io_id: own, scan } = &mut self.work else {
+        let ResponseWorkInProgress::Leaves { io_id: own, scan } = &mut self.work else {
             return None;
         };
         if *own != io_id {
@@ -224,7 +224,7 @@ impl PendingResponse {
             &cx.cluster.catalogue,
         ) else {
             for record_key in std::mem::take(&mut scan.corrupt_keys) {
-                cx.submit_job_for(Caller::Nobody, &record_key, Job::Read);
+                cx.submit_replica_job_for(JobRequester::Nobody, &record_key, Job::Read);
             }
             return Some(true);
         };
@@ -235,8 +235,8 @@ impl PendingResponse {
     /// Submits the next batch of jobs for `task` once the previous batch ends. Returns true when finished.
     pub(super) fn advance(&mut self, cx: &mut Cx<'_>, task: u64) -> bool {
         match &mut self.work {
-            PendingWork::Leaves { .. } => false,
-            PendingWork::Pull {
+            ResponseWorkInProgress::Leaves { .. } => false,
+            ResponseWorkInProgress::Pull {
                 unread,
                 pending_reads,
                 bytes_left,
@@ -246,13 +246,17 @@ impl PendingResponse {
                     cx.batch_replica_jobs(|cx| {
                         for record_key in unread.by_ref().take(cx.limits.keys_per_job_group()) {
                             *pending_reads += 1;
-                            cx.submit_job_for(Caller::AntiEntropy(task), &record_key, Job::Read);
+                            cx.submit_replica_job_for(
+                                JobRequester::AntiEntropy(task),
+                                &record_key,
+                                Job::Read,
+                            );
                         }
                     });
                 }
                 *pending_reads == 0
             }
-            PendingWork::Push(merger) => {
+            ResponseWorkInProgress::Push(merger) => {
                 merger.submit_next_batch(cx, self.from, task);
                 merger.is_idle()
             }
@@ -261,9 +265,11 @@ impl PendingResponse {
 
     pub(super) fn into_message(self) -> TreeMessage {
         match self.work {
-            PendingWork::Leaves { scan, .. } => leaf_scan_reply(*scan),
-            PendingWork::Pull { records, .. } => TreeMessage::Pulled { records },
-            PendingWork::Push(RecordMerger { failed, .. }) => TreeMessage::Pushed { failed },
+            ResponseWorkInProgress::Leaves { scan, .. } => leaf_scan_reply(*scan),
+            ResponseWorkInProgress::Pull { records, .. } => TreeMessage::Pulled { records },
+            ResponseWorkInProgress::Push(RecordMerger { failed, .. }) => {
+                TreeMessage::Pushed { failed }
+            }
         }
     }
 }

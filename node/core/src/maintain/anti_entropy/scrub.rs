@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     effect::{node_io::ClockReading, observability_event::Event, outbox::AfterPersistAction},
     message::maintenance::ScrubProgress,
-    replica::{Caller, Job, JobResult, Rejection},
+    replica::{Job, JobRequester, JobResult, Rejection},
     runtime::{
         context::Cx,
         progress_meter::{ProgressMeter, token_to_millionths},
@@ -129,7 +129,7 @@ impl Scrub {
         self.requested_seq += 1;
         self.next_save = now;
         self.next_page_at = now;
-        if self.is_requested() {
+        if self.is_operator_pass_running() {
             return false;
         }
         self.pass.take().is_some()
@@ -137,18 +137,18 @@ impl Scrub {
 
     /// True if a complete scan of all records has fulfilled the operator's scrub request with the
     /// number `request_seq`.
-    pub(crate) const fn has_completed(&self, request_seq: u64) -> bool {
+    pub(crate) const fn is_request_fulfilled(&self, request_seq: u64) -> bool {
         self.completed_seq >= request_seq
     }
 
     /// Returns the token at which the scrub continues.
-    pub(crate) fn next_token(&self) -> u64 {
+    pub(crate) fn resume_ring_token(&self) -> u64 {
         self.pass.map_or(0, |pass| pass.next_token)
     }
 
     /// Stores the progress periodically, except while corrupt records are waiting to be reread.
     pub(crate) fn save_checkpoint_if_due(&mut self, cx: &mut Cx<'_>) {
-        if cx.now.mono < self.next_save || !self.is_idle() {
+        if cx.now.mono < self.next_save || !self.has_no_pending_rereads() {
             return;
         }
         self.next_save = cx.now.mono + SAVE_INTERVAL;
@@ -164,21 +164,22 @@ impl Scrub {
                 META_SCRUB_KEY,
                 CHECKPOINT_FORMAT.encode(|out| out.extend(bytes)),
             );
-            cx.out.persist(vec![write], AfterPersistAction::Nothing);
+            cx.out
+                .persist_node_state(vec![write], AfterPersistAction::Nothing);
         }
     }
 
-    fn is_requested(&self) -> bool {
+    fn is_operator_pass_running(&self) -> bool {
         let is_for_request = |pass: &ScrubPass| self.completed_seq < pass.request_seq;
         self.pass.as_ref().is_some_and(is_for_request)
     }
 
     /// True if the scrub may read its next page from the store.
-    pub(crate) fn is_due(&self, now: Instant) -> bool {
-        self.is_idle() && self.next_page_at <= now
+    pub(crate) fn is_next_page_due(&self, now: Instant) -> bool {
+        self.has_no_pending_rereads() && self.next_page_at <= now
     }
 
-    fn is_idle(&self) -> bool {
+    fn has_no_pending_rereads(&self) -> bool {
         self.reread_queue.is_empty() && self.rereads_in_flight == 0
     }
 
@@ -203,7 +204,12 @@ impl Scrub {
     }
 
     /// Counts a scanned page, and queues its corrupt records for a second read.
-    pub(crate) fn record_page(&mut self, records: usize, bytes: usize, corrupt: Vec<RecordKey>) {
+    pub(crate) fn tally_scanned_page(
+        &mut self,
+        records: usize,
+        bytes: usize,
+        corrupt: Vec<RecordKey>,
+    ) {
         if let Some(pass) = &mut self.pass {
             pass.records += records as u64;
             pass.bytes += bytes as u64;
@@ -228,7 +234,7 @@ impl Scrub {
             1
         };
         if *count == LARGE_COLLECTION_ITEMS {
-            cx.out.event(Event::ManyItems {
+            cx.out.emit_event(Event::ManyItems {
                 key: key.deep_copy(),
             });
         }
@@ -242,8 +248,8 @@ impl Scrub {
         let now = cx.now.mono;
         let tokens = next_token.saturating_sub(std::mem::replace(&mut pass.next_token, next_token));
         self.meter
-            .advance(now, bytes as u64, token_to_millionths(next_token));
-        if !self.is_requested() {
+            .record_progress(now, bytes as u64, token_to_millionths(next_token));
+        if !self.is_operator_pass_running() {
             self.next_page_at = self
                 .next_page_at
                 .max(now + pause_after_page(cx, tokens, bytes));
@@ -276,8 +282,8 @@ impl Scrub {
             && let Some(record_key) = self.reread_queue.pop_front()
         {
             self.rereads_in_flight += 1;
-            cx.submit_job_for(
-                Caller::AntiEntropy(REREAD_TASK_ID),
+            cx.submit_replica_job_for(
+                JobRequester::AntiEntropy(REREAD_TASK_ID),
                 &record_key,
                 Job::ReadDurable,
             );
@@ -299,7 +305,7 @@ impl Scrub {
     }
 
     fn end_pass_if_done(&mut self, cx: &mut Cx<'_>) {
-        if !self.is_idle() {
+        if !self.has_no_pending_rereads() {
             return;
         }
         let Some(pass) = self.pass.take_if(|pass| pass.is_scan_complete) else {
@@ -307,7 +313,7 @@ impl Scrub {
         };
         self.completed_seq = pass.request_seq;
         self.passes += 1;
-        cx.out.event(Event::Scrubbed {
+        cx.out.emit_event(Event::Scrubbed {
             records: pass.records,
             bytes: pass.bytes,
             corrupt: pass.corrupt,
@@ -375,7 +381,7 @@ fn pause_after_page(cx: &Cx<'_>, tokens: u64, bytes: usize) -> Duration {
 mod tests {
     use super::*;
     use crate::{
-        effect::node_io::Output,
+        effect::node_io::NodeOutput,
         node::fixture::{Fixture, record_key, shared_state},
     };
 
@@ -384,7 +390,7 @@ mod tests {
         let mut scrub = Scrub::new(None, Instant::START);
         scrub.request_pass(Instant::START);
         scrub.on_scan_complete(&mut shared_state(3).cx());
-        assert!(scrub.is_due(Instant::START));
+        assert!(scrub.is_next_page_due(Instant::START));
     }
 
     #[test]
@@ -443,7 +449,7 @@ mod tests {
             let outputs = std::iter::from_fn(|| shared.out.poll_output());
             assert_eq!(
                 outputs
-                    .filter(|it| matches!(it, Output::Event(Event::ManyItems { .. })))
+                    .filter(|it| matches!(it, NodeOutput::Event(Event::ManyItems { .. })))
                     .count(),
                 warnings
             );
@@ -457,7 +463,7 @@ mod tests {
             let corrupt = is_corrupt.then(|| record_key(&shared.cluster, "cart"));
             let mut scrub = Scrub::new(None, Instant::START);
             scrub.ensure_pass_started(Instant::START);
-            scrub.record_page(1, 100, corrupt.into_iter().collect());
+            scrub.tally_scanned_page(1, 100, corrupt.into_iter().collect());
             scrub.on_scan_complete(&mut shared.cx());
             assert_eq!(scrub.last_pass.is_none(), is_corrupt);
         }

@@ -27,10 +27,10 @@ use std::{
 use quorate_gossip::Instant;
 use quorate_ring::{NodeId, Placement};
 
-use super::pending_request::{PendingRequest, SessionStats, first_timeout};
+use super::pending_request::{PendingRequest, SessionStats, first_attempt_timeout};
 use super::record_exchange::RecordExchange;
 use super::shared_ranges::batch_limits;
-use super::tree_context::TreeContext;
+use super::tree_context::TreesAndSharedRanges;
 use crate::{
     effect::{
         observability_event::{CoveragePoint, Event},
@@ -45,7 +45,7 @@ use crate::{
         },
     },
     model::gc_epoch::GcEpoch,
-    replica::{Caller, Job, JobResult},
+    replica::{Job, JobRequester, JobResult},
     runtime::{
         background_throttle::{BackgroundJob, TIME_SHARE_FULL, TransferBatchStats},
         context::Cx,
@@ -60,7 +60,7 @@ use crate::{
 const PASSES_MAX: u8 = 4;
 /// The maximum that one read contributes to a large leaf's backoff. A longer read is a disk stall, which does
 /// not predict the cost of the next comparison, and must not be multiplied into a long repair delay.
-const BACKOFF_READ_TIME_MAX: Duration = Duration::from_millis(100);
+const READ_TIME_CAP_FOR_BACKOFF: Duration = Duration::from_millis(100);
 /// Once this many keys differ, a replica is catching up, and the session is throttled like a transfer.
 const CATCH_UP_THRESHOLD_KEYS: u64 = 1_024;
 /// For throttling a catch-up session, this many bytes of messages count as one transferred record.
@@ -92,7 +92,7 @@ pub(super) struct Session {
     pending_subtrees: Vec<TokenPrefix>,
     /// Leaves whose hashes differ, and whose keys have not been listed yet.
     pending_leaves: Vec<u32>,
-    batch: Option<LeafBatch>,
+    batch: Option<DifferingLeafBatch>,
     /// Large leaves to skip because they were compared recently. `None` in a repair requested by an operator.
     backed_off: Option<BTreeSet<u32>>,
     /// The large leaves that this session has compared by subranges.
@@ -122,7 +122,7 @@ impl Session {
     pub(super) fn advance(
         &mut self,
         cx: &mut Cx<'_>,
-        trees: &mut TreeContext<'_>,
+        trees: &mut TreesAndSharedRanges<'_>,
     ) -> SessionStatus {
         let now = cx.now.mono;
         let repeated = self
@@ -141,7 +141,7 @@ impl Session {
             let outcome = match &self.phase {
                 SessionPhase::CompareHashes => self.compare_hashes(cx, trees),
                 SessionPhase::ListKeys { .. } | SessionPhase::CompareSubranges { .. } => {
-                    self.request_listing(cx, trees)
+                    self.request_keys_or_hashes(cx, trees)
                 }
             };
             if outcome != SessionStatus::InProgress {
@@ -153,7 +153,11 @@ impl Session {
 
     /// Descends one level: sends the hashes of `pending_subtrees`, initially the root. For each hash that
     /// differs, the peer returns the children's hashes. Differing leaves are listed in batches.
-    fn compare_hashes(&mut self, cx: &mut Cx<'_>, trees: &mut TreeContext<'_>) -> SessionStatus {
+    fn compare_hashes(
+        &mut self,
+        cx: &mut Cx<'_>,
+        trees: &mut TreesAndSharedRanges<'_>,
+    ) -> SessionStatus {
         if self.choose_next_range(trees) {
             return SessionStatus::InProgress;
         }
@@ -165,7 +169,7 @@ impl Session {
             }
             let count = self.batch_leaves.min(self.pending_leaves.len());
             let leaves: Vec<u32> = self.pending_leaves.drain(..count).collect();
-            self.batch = Some(LeafBatch {
+            self.batch = Some(DifferingLeafBatch {
                 equal_leaves: leaves.clone(),
                 leaves,
                 ranges: [KeyRange::default()].into(),
@@ -188,7 +192,7 @@ impl Session {
             .map(|prefix| SubtreeHash {
                 prefix,
                 hash: trie.map_or(0, |trie| {
-                    trie.hash_of_intersection(self.depth.leaf_range(prefix), shared)
+                    trie.hash_of_intersection(self.depth.leaves_under_prefix(prefix), shared)
                 }),
             });
         let message = TreeMessage::CompareHashes {
@@ -204,7 +208,7 @@ impl Session {
     /// Finds the children of the differing subtrees whose hashes at the peer differ from the local ones.
     fn queue_differing_children(
         &mut self,
-        trees: &mut TreeContext<'_>,
+        trees: &mut TreesAndSharedRanges<'_>,
         differing: &[DifferingSubtree],
     ) -> SessionStatus {
         let empty = MerkleTrie::default();
@@ -214,8 +218,8 @@ impl Session {
             .shared_leaves((self.peer, self.placement));
         let mut wrong = Vec::new();
         for part in differing {
-            for (child, hash) in self.depth.children(part.prefix).zip(&part.hashes) {
-                let span = self.depth.leaf_range(child);
+            for (child, hash) in self.depth.child_prefixes(part.prefix).zip(&part.hashes) {
+                let span = self.depth.leaves_under_prefix(child);
                 let difference = trie.hash_of_intersection(span, shared).wrapping_sub(*hash);
                 if difference == 0 {
                     continue;
@@ -231,7 +235,7 @@ impl Session {
                     self.pending_leaves.push(child.bits);
                     if trees
                         .sections
-                        .boundaries_in_range(self.depth.token_range(span))
+                        .boundaries_in_range(self.depth.token_range_of_leaves(span))
                         .nth(1)
                         .is_some()
                     {
@@ -241,7 +245,7 @@ impl Session {
             }
         }
         for leaf in wrong {
-            self.rehash_leaf(trees, leaf);
+            self.rescan_leaf_on_both_nodes(trees, leaf);
         }
         self.pending_leaves.sort_unstable();
         self.pending_leaves.dedup();
@@ -250,7 +254,7 @@ impl Session {
 
     /// Compares this node's and the peer's keys of a range that ends at `until`, as far as both have listed
     /// them. Decides which records to pull and to push.
-    fn compare_keys(&mut self, until: Option<RecordKey>, lists: [KeyPage; 2]) {
+    fn compare_keys(&mut self, until: Option<RecordKey>, lists: [ListedKeysPage; 2]) {
         let Some(batch) = &mut self.batch else {
             return;
         };
@@ -375,7 +379,8 @@ impl Session {
                 );
             }
             if self.has_skipped {
-                cx.out.event(Event::Covered(CoveragePoint::WideLeafSkipped));
+                cx.out
+                    .emit_event(Event::Covered(CoveragePoint::WideLeafSkipped));
                 return SessionStatus::Failed(
                     "a large collection differs, but was skipped because it was compared recently",
                 );
@@ -389,7 +394,7 @@ impl Session {
     }
 
     /// Chooses the batch's next range to list or to compare by subranges. Returns false if the batch is done.
-    fn choose_next_range(&mut self, trees: &mut TreeContext<'_>) -> bool {
+    fn choose_next_range(&mut self, trees: &mut TreesAndSharedRanges<'_>) -> bool {
         let Some(batch) = &mut self.batch else {
             return false;
         };
@@ -431,7 +436,11 @@ impl Session {
     }
 
     /// Requests the peer's keys or subrange hashes, or starts to read the local ones.
-    fn request_listing(&mut self, cx: &mut Cx<'_>, trees: &TreeContext<'_>) -> SessionStatus {
+    fn request_keys_or_hashes(
+        &mut self,
+        cx: &mut Cx<'_>,
+        trees: &TreesAndSharedRanges<'_>,
+    ) -> SessionStatus {
         let leaves = self.batch.as_ref().map(|batch| batch.leaves.clone());
         let leaves = leaves.unwrap_or_default();
         let placement = self.placement;
@@ -470,7 +479,7 @@ impl Session {
                 let after = after.clone();
                 let ends = own.iter().map(|(end, _)| end.clone()).collect();
                 cx.out
-                    .event(Event::Covered(CoveragePoint::WideLeafCompared));
+                    .emit_event(Event::Covered(CoveragePoint::WideLeafCompared));
                 self.send_request(
                     cx,
                     TreeMessage::AskSubranges {
@@ -497,13 +506,13 @@ impl Session {
                 self.own_scan = Some((io_id, cx.now.mono, scan));
                 cx.out.queue_store_scan(ScanPurpose::Trees, command);
             }
-            (scan, None) => self.on_own_listing(scan),
+            (scan, None) => self.on_local_leaves_scanned(scan),
         }
         SessionStatus::InProgress
     }
 
     /// Continues the comparison once the local keys or subrange hashes have been read.
-    fn on_own_listing(&mut self, scan: LeafScan) {
+    fn on_local_leaves_scanned(&mut self, scan: LeafScan) {
         match &mut self.phase {
             SessionPhase::CompareSubranges { own, .. } => *own = scan.subranges,
             SessionPhase::ListKeys { range, theirs } => {
@@ -515,7 +524,7 @@ impl Session {
                     self.compare_keys(
                         until,
                         [
-                            KeyPage {
+                            ListedKeysPage {
                                 entries,
                                 more,
                                 is_incomplete,
@@ -540,7 +549,9 @@ impl Session {
         // Each listed range costs a round trip, so coalesce differing subranges that lie close together.
         let mut joins_before = 0;
         for (at, (until, hash)) in own.into_iter().enumerate() {
-            let leaf = until.as_ref().map(|end| self.depth.leaf_of(end.token));
+            let leaf = until
+                .as_ref()
+                .map(|end| self.depth.leaf_of_token(end.token));
             batch.subrange_leaves.get_or_insert_default().extend(leaf);
             let after = std::mem::replace(&mut after, until.clone());
             if theirs.get(at) != Some(&hash) {
@@ -610,11 +621,11 @@ impl Session {
     pub(super) fn on_reply(
         &mut self,
         cx: &mut Cx<'_>,
-        trees: &mut TreeContext<'_>,
+        trees: &mut TreesAndSharedRanges<'_>,
         id: RpcId,
         response: TreeMessage,
     ) -> SessionStatus {
-        if let Some(request) = self.exchange.take_request(id) {
+        if let Some(request) = self.exchange.remove_in_flight_request(id) {
             self.count_response_and_throttle(cx, &request, &response);
             let handled = self
                 .exchange
@@ -626,7 +637,7 @@ impl Session {
         };
         let took = self.count_response_and_throttle(cx, &request, &response);
         if matches!(response, TreeMessage::Leaves { .. }) {
-            self.resize_batches(took, first_timeout(cx, self.peer));
+            self.resize_batches(took, first_attempt_timeout(cx, self.peer));
         }
         match response {
             TreeMessage::Hashes {
@@ -648,7 +659,7 @@ impl Session {
                 is_incomplete,
             } => {
                 if let SessionPhase::ListKeys { theirs, .. } = &mut self.phase {
-                    *theirs = Some(KeyPage {
+                    *theirs = Some(ListedKeysPage {
                         entries,
                         more,
                         is_incomplete,
@@ -683,7 +694,7 @@ impl Session {
 
     /// Makes both nodes rescan a leaf, because its hash or a section's hash is wrong. A wrong section hash
     /// may hide a differing key, so this session cannot end as in sync.
-    fn rehash_leaf(&mut self, trees: &mut TreeContext<'_>, leaf: u32) {
+    fn rescan_leaf_on_both_nodes(&mut self, trees: &mut TreesAndSharedRanges<'_>, leaf: u32) {
         if self.rehashed_leaves.insert(leaf) {
             trees.forest.mark_for_rescan(leaf);
             self.suspect_leaves.push(leaf);
@@ -708,7 +719,7 @@ impl Session {
     pub(super) fn on_page_scanned(
         &mut self,
         cx: &mut Cx<'_>,
-        trees: &mut TreeContext<'_>,
+        trees: &mut TreesAndSharedRanges<'_>,
         io_id: IoId,
         items: ScanResult<'_>,
         more: bool,
@@ -716,7 +727,7 @@ impl Session {
         let Some((_, since, mut scan)) = self.own_scan.take_if(|(own, ..)| *own == io_id) else {
             return false;
         };
-        self.read_time += cx.now.mono.since(since).min(BACKOFF_READ_TIME_MAX);
+        self.read_time += cx.now.mono.since(since).min(READ_TIME_CAP_FOR_BACKOFF);
         let hasher = trees.forest.hasher();
         if let Some(command) = scan.on_page_scanned(
             io_id,
@@ -731,9 +742,9 @@ impl Session {
             return true;
         }
         for record_key in std::mem::take(&mut scan.corrupt_keys) {
-            cx.submit_job_for(Caller::Nobody, &record_key, Job::Read);
+            cx.submit_replica_job_for(JobRequester::Nobody, &record_key, Job::Read);
         }
-        self.on_own_listing(scan);
+        self.on_local_leaves_scanned(scan);
         true
     }
 }
@@ -753,7 +764,7 @@ enum SessionPhase {
     /// Both nodes list the first keys in a range of the batch.
     ListKeys {
         range: KeyRange,
-        theirs: Option<KeyPage>,
+        theirs: Option<ListedKeysPage>,
     },
     /// Both nodes hash the subranges that follow `after`. This node goes first and chooses their ends.
     CompareSubranges {
@@ -764,7 +775,7 @@ enum SessionPhase {
 
 /// The first keys of a range on one node.
 #[derive(Debug)]
-struct KeyPage {
+struct ListedKeysPage {
     entries: Vec<LeafKey>,
     more: bool,
     /// True if corruption has kept the node from listing some of its keys.
@@ -773,7 +784,7 @@ struct KeyPage {
 
 /// The differing leaves that a session works on.
 #[derive(Debug)]
-struct LeafBatch {
+struct DifferingLeafBatch {
     leaves: Vec<u32>,
     /// The ranges whose keys are yet to be listed.
     ranges: VecDeque<KeyRange>,

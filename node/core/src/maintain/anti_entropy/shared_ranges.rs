@@ -38,7 +38,7 @@ impl SharedRanges {
         }
         self.spans_by_pair.clear();
         for placement in inputs.iter().flat_map(|(.., placements)| placements) {
-            for (peer, spans) in spans_by_partner(ring, depth, *placement, me) {
+            for (peer, spans) in leaf_ranges_by_sync_peer(ring, depth, *placement, me) {
                 self.spans_by_pair.insert((peer, *placement), spans);
             }
         }
@@ -74,7 +74,7 @@ fn are_sync_partners(
     nodes: [NodeId; 2],
 ) -> bool {
     let position = |node| {
-        let mut sites = ring.site_owners(partition, placement);
+        let mut sites = ring.partition_owners_by_site(partition, placement);
         sites.find_map(|site| Some((site, site.nodes.iter().position(|owner| *owner == node)?)))
     };
     let [Some((a, i)), Some((b, j))] = nodes.map(position) else {
@@ -85,7 +85,7 @@ fn are_sync_partners(
 }
 
 /// Returns the spans of Merkle leaves that `me` compares with each other node, with adjacent spans joined.
-fn spans_by_partner(
+fn leaf_ranges_by_sync_peer(
     ring: &Ring,
     depth: Depth,
     placement: Placement,
@@ -132,7 +132,8 @@ mod tests {
             for (at, a) in ids.iter().enumerate() {
                 for b in &ids[at + 1..] {
                     let shared = |me, peer| {
-                        let mut all = spans_by_partner(&ring, Depth::MAX, Placement::new(n), me);
+                        let mut all =
+                            leaf_ranges_by_sync_peer(&ring, Depth::MAX, Placement::new(n), me);
                         all.remove(peer).unwrap_or_default()
                     };
                     let spans = shared(*a, b);

@@ -80,7 +80,7 @@ impl SiteLags {
         let bytes =
             rmp_serde::to_vec(&self.in_sync_at_ms).expect("names and numbers can be encoded");
         let value = STORAGE_FORMAT.encode(|out| out.extend(bytes));
-        cx.out.persist(
+        cx.out.persist_node_state(
             vec![Write::put_meta(META_SITE_SYNC_KEY, value)],
             AfterPersistAction::Nothing,
         );

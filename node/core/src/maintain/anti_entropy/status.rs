@@ -35,7 +35,7 @@ impl AntiEntropy {
             self.next_tick = now;
         }
         let body = TreeMessage::Roots(MerkleRoots {
-            ready: self.are_trees_built() && cx.replica.hint_index().is_complete(),
+            ready: self.are_trees_built() && cx.replica.hint_index().has_indexed_all_hints(),
             hints: cx.replica.hint_index().count() as u64,
             repair_seq: self.repair_seq,
             pairs: self.peer_sync_reports(cx.cluster.me, now),

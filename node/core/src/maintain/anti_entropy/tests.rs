@@ -31,7 +31,7 @@ use crate::{
 };
 
 fn take_tree_messages(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, TreeMessage))> {
-    fixture.take_sent(|message| match message {
+    fixture.take_sent_messages(|message| match message {
         Message::Tree { id, body } => Some((*id, body.clone())),
         _ => None,
     })
@@ -43,9 +43,9 @@ fn peer_response(
     peer_key: Option<&LeafKey>,
     is_incomplete: bool,
 ) -> Result<TreeMessage, Box<TreeMessage>> {
-    let leaf = peer_key.map(|entry| Depth::MIN.leaf_of(entry.record_key.token));
+    let leaf = peer_key.map(|entry| Depth::MIN.leaf_of_token(entry.record_key.token));
     let hash = |prefix: TokenPrefix| {
-        let span = Depth::MIN.leaf_range(prefix);
+        let span = Depth::MIN.leaves_under_prefix(prefix);
         u64::from(leaf.is_some_and(|leaf| (span.first..span.end).contains(&leaf)))
     };
     Ok(match request {
@@ -56,7 +56,7 @@ fn peer_response(
                 .filter(|branch| hash(branch.prefix) != branch.hash)
                 .map(|branch| DifferingSubtree {
                     prefix: branch.prefix,
-                    hashes: Depth::MIN.children(branch.prefix).map(hash).collect(),
+                    hashes: Depth::MIN.child_prefixes(branch.prefix).map(hash).collect(),
                 })
                 .collect(),
         },
@@ -98,7 +98,7 @@ fn anti_entropy_pushes_record_missing_on_peer() {
     let put = fixture.put("cart", |write| write.w = Some(1));
     fixture.expect_written(put);
     let (_, transfer) = run_until_transfer(&mut fixture, None, false);
-    let record = fixture.read_raw("cart").expect("it is stored");
+    let record = fixture.read_raw_record("cart").expect("it is stored");
     let records = vec![(fixture.record_key("cart"), record, GcEpoch::ZERO)];
     assert_eq!(transfer, TreeMessage::Push { records });
 }
@@ -116,7 +116,7 @@ fn incomplete_peer_listing_triggers_pull() {
 fn session_fails_when_peer_cannot_list_keys() {
     let mut fixture = Fixture::new(3);
     fixture.put("cart", |write| write.w = Some(1));
-    let record = ReplicaKeyState::Present(fixture.read_raw("cart").expect("it is stored"));
+    let record = ReplicaKeyState::Present(fixture.read_raw_record("cart").expect("it is stored"));
     for _ in 0..20 {
         let (id, transfer) = run_until_transfer(&mut fixture, None, true);
         let body = match transfer {
@@ -141,11 +141,11 @@ fn session_fails_when_peer_cannot_list_keys() {
 #[test]
 fn pull_returns_record_larger_than_batch_limit() {
     let mut fixture = Fixture::new(3);
-    let record = fixture.peer_record(
+    let record = fixture.record_written_by_peer(
         "cart",
         &"x".repeat(BatchLimits::SAME_SITE_LIMITS.batch_bytes),
     );
-    fixture.store_raw("cart", record.clone());
+    fixture.store_raw_record("cart", record.clone());
     let record_keys = vec![fixture.record_key("cart")];
     let id = RpcId(7);
     let body = TreeMessage::Pull { record_keys };
@@ -174,7 +174,7 @@ fn pulled_record_is_merged_as_sibling() {
     let (id, transfer) = run_until_transfer(&mut fixture, Some(&entry), false);
     let record_keys = vec![record_key.clone()];
     assert_eq!(transfer, TreeMessage::Pull { record_keys });
-    let record = ReplicaKeyState::Present(fixture.peer_record("cart", "theirs"));
+    let record = ReplicaKeyState::Present(fixture.record_written_by_peer("cart", "theirs"));
     let records = vec![(record_key, record, GcEpoch::ZERO)];
     let body = TreeMessage::Pulled { records };
     fixture.receive(2, Message::Tree { id, body });
@@ -185,12 +185,12 @@ fn pulled_record_is_merged_as_sibling() {
 #[test]
 fn scrub_detects_corruption_and_starts_recovery() {
     let mut fixture = Fixture::new(3);
-    fixture.store_raw("cart", Bytes::from_static(b"rotten"));
+    fixture.store_raw_record("cart", Bytes::from_static(b"rotten"));
     fixture.node.start_or_poll_scrub(true);
     fixture.advance_ms(2_000);
     let is_reported = |event: &Event| matches!(event, Event::Scrubbed { corrupt: 1, .. });
     assert!(fixture.events.iter().any(is_reported));
-    let recovery = fixture.take_sent(|message| match message {
+    let recovery = fixture.take_sent_messages(|message| match message {
         Message::Fetch {
             request:
                 Fetch {

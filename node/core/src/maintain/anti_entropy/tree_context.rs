@@ -2,12 +2,12 @@
 
 use super::shared_ranges::SharedRanges;
 use crate::maintain::anti_entropy::merkle::{
-    collection_section_hashes::Sections, forest::MerkleForest,
+    collection_section_hashes::SectionHashIndex, forest::MerkleForest,
 };
 
 /// This node's Merkle trees, and the ranges that it shares with each peer.
-pub(crate) struct TreeContext<'a> {
+pub(crate) struct TreesAndSharedRanges<'a> {
     pub(crate) forest: &'a mut MerkleForest,
-    pub(crate) sections: &'a Sections,
+    pub(crate) sections: &'a SectionHashIndex,
     pub(crate) shared_ranges: &'a SharedRanges,
 }

@@ -23,7 +23,7 @@ const CORRUPT_BYTES: Bytes = Bytes::from_static(b"rotten");
 
 /// Takes the requests for full records that the node's recovery has sent.
 fn take_fetches(fixture: &mut Fixture) -> Vec<(NodeId, RpcId)> {
-    fixture.take_sent(|message| match message {
+    fixture.take_sent_messages(|message| match message {
         Message::Fetch {
             id,
             request:
@@ -41,7 +41,7 @@ fn take_fetches(fixture: &mut Fixture) -> Vec<(NodeId, RpcId)> {
 fn with_corrupt_record() -> (Fixture, String) {
     let mut fixture = Fixture::new(3);
     let key = fixture.key_by_ownership(true);
-    fixture.store_raw(&key, CORRUPT_BYTES);
+    fixture.store_raw_record(&key, CORRUPT_BYTES);
     read(&mut fixture, &key);
     (fixture, key)
 }
@@ -65,7 +65,7 @@ fn read(fixture: &mut Fixture, key: &str) {
 
 /// Takes the node's responses to reads: each record's state, and whether it is marked as suspect.
 fn take_responses(fixture: &mut Fixture) -> Vec<(ReplicaKeyState, bool)> {
-    let responses = fixture.take_sent(|message| match message {
+    let responses = fixture.take_sent_messages(|message| match message {
         Message::Fetched {
             reply: FetchReply { state, suspect, .. },
             ..
@@ -111,10 +111,10 @@ fn corrupt_record_is_recovered_from_all_other_replicas() {
     let (mut fixture, key) = with_corrupt_record();
     let fetches = take_fetches(&mut fixture);
     assert_eq!(fetches.len(), 2);
-    let record = fixture.peer_record(&key, "kept");
+    let record = fixture.record_written_by_peer(&key, "kept");
     respond(&mut fixture, fetches[0], ReplicaKeyState::Present(record));
     assert_eq!(
-        fixture.read_raw(&key),
+        fixture.read_raw_record(&key),
         Some(CORRUPT_BYTES),
         "the other may have more"
     );
@@ -135,7 +135,7 @@ fn repeated_reads_start_only_one_recovery() {
 fn recovery_waits_until_all_replicas_are_up() {
     let mut fixture = Fixture::new(3);
     let key = fixture.key_by_ownership(true);
-    fixture.store_raw(&key, CORRUPT_BYTES);
+    fixture.store_raw_record(&key, CORRUPT_BYTES);
     fixture.stop_peer(node_id(3));
     read(&mut fixture, &key);
     assert!(take_fetches(&mut fixture).is_empty(), "n3 may have more");
@@ -149,7 +149,7 @@ fn write_over_corrupt_record_stays_suspect() {
     let (mut fixture, key) = with_corrupt_record();
     take_responses(&mut fixture);
     let record_key = fixture.record_key(&key);
-    let record = fixture.peer_record(&key, "newer");
+    let record = fixture.record_written_by_peer(&key, "newer");
     let copy = Message::Replicate {
         id: RpcId(2),
         epoch: fixture.config().epoch,
@@ -158,7 +158,7 @@ fn write_over_corrupt_record_stays_suspect() {
         gc_epoch: GcEpoch::ZERO,
     };
     fixture.receive(3, copy);
-    let verdicts = fixture.take_sent(|message| match message {
+    let verdicts = fixture.take_sent_messages(|message| match message {
         Message::Replicated { verdict, .. } => Some(verdict.clone()),
         _ => None,
     });
@@ -176,14 +176,14 @@ fn recovery_stores_nothing_on_former_owner_after_cleanup() {
     let switched = ring_change_config(&fixture.config(), &[2, 3, 4])
         .switch_reads_to_new_ring(|_| NodeUuid::ANY);
     fixture.adopt_config(&switched);
-    fixture.store_raw(&key, CORRUPT_BYTES);
+    fixture.store_raw_record(&key, CORRUPT_BYTES);
     read(&mut fixture, &key);
     let fetches = take_fetches(&mut fixture);
     assert_eq!(fetches.len(), 3);
-    fixture.adopt_config(&switched.complete_change(|_| NodeUuid::ANY));
+    fixture.adopt_config(&switched.complete_ring_change(|_| NodeUuid::ANY));
     fixture.advance_ms(3_000);
     assert!(fixture.node.components.rebalance.holds_only_owned_records());
-    let record = fixture.peer_record(&key, "kept");
+    let record = fixture.record_written_by_peer(&key, "kept");
     for fetch in fetches {
         respond(
             &mut fixture,
@@ -191,14 +191,14 @@ fn recovery_stores_nothing_on_former_owner_after_cleanup() {
             ReplicaKeyState::Present(record.clone()),
         );
     }
-    assert_eq!(fixture.read_raw(&key), None);
+    assert_eq!(fixture.read_raw_record(&key), None);
 }
 
 /// Loses a record while its read or write is in flight, and resends it. Returns true if it is stored again.
 fn is_refetched_record_stored(is_being_read: bool) -> bool {
     let mut fixture = Fixture::new(3);
     let key = fixture.key_by_ownership(true);
-    let record = fixture.peer_record(&key, "kept");
+    let record = fixture.record_written_by_peer(&key, "kept");
     let copy = |fixture: &Fixture| Message::Replicate {
         id: RpcId(2),
         epoch: fixture.config().epoch,
@@ -209,20 +209,22 @@ fn is_refetched_record_stored(is_being_read: bool) -> bool {
     fixture.hold_disk_completions();
     if is_being_read {
         fixture.holds_reads = true;
-        fixture.store_raw(&key, record.clone());
+        fixture.store_raw_record(&key, record.clone());
         read(&mut fixture, &key);
     } else {
         fixture.receive(2, copy(&fixture));
     }
-    assert!(fixture.read_raw(&key).is_some());
+    assert!(fixture.read_raw_record(&key).is_some());
     fixture.write_to_disk(vec![Write::Delete {
         table: Table::Objects,
         key: fixture.record_key(&key).store_key(),
     }]);
-    fixture.node.handle_lost_ranges(vec![Gap::new(0, u64::MAX)]);
+    fixture
+        .node
+        .handle_lost_token_ranges(vec![Gap::new(0, u64::MAX)]);
     fixture.receive(3, copy(&fixture));
     fixture.release_disk_completions();
-    fixture.read_raw(&key).is_some()
+    fixture.read_raw_record(&key).is_some()
 }
 
 #[test]

@@ -26,21 +26,21 @@ use crate::{
 
 /// Whether this node's data directory can be trusted, and the state of its recovery if it cannot.
 #[derive(Debug)]
-pub(crate) struct DirectoryState {
-    pub(super) registration: Registration,
-    pub(super) quarantine: Quarantine,
-    pub(super) quarantine_count: QuarantineCount,
+pub(crate) struct DirectoryTrustState {
+    pub(super) registration: PeerRegistration,
+    pub(super) quarantine: QuarantineProgress,
+    pub(super) quarantine_count: QuarantineCountingState,
     /// The epoch of a cluster configuration that is being written to disk, if adopting it will raise all of
     /// this node's GC epochs.
     pub(super) pending_gc_raise: Option<RingEpoch>,
 }
 
-impl DirectoryState {
+impl DirectoryTrustState {
     pub(crate) fn new(identity: Identity, now: Instant) -> Self {
         Self {
-            registration: Registration::new(identity, IncarnationTable::default(), now),
-            quarantine: Quarantine::new(now),
-            quarantine_count: QuarantineCount::new(),
+            registration: PeerRegistration::new(identity, IncarnationTable::default(), now),
+            quarantine: QuarantineProgress::new(now),
+            quarantine_count: QuarantineCountingState::new(),
             pending_gc_raise: None,
         }
     }
@@ -114,7 +114,7 @@ pub(crate) enum RegistrationState {
 /// The progress of the startup check in which other members confirm (register) that this node's
 /// data directory is no copy or rollback.
 #[derive(Debug)]
-pub(crate) struct Registration {
+pub(crate) struct PeerRegistration {
     pub(crate) state: RegistrationState,
     pub(crate) incarnation_table: IncarnationTable,
     /// Change counters of `incarnation_table`: that of the table in memory, and that of the table on disk.
@@ -139,7 +139,7 @@ pub(crate) struct Registration {
     pub(crate) gossip_cursor: NodeId,
 }
 
-impl Registration {
+impl PeerRegistration {
     pub(crate) fn new(
         identity: Identity,
         incarnation_table: IncarnationTable,
@@ -225,13 +225,13 @@ impl QuarantineScanPosition {
 
 /// The progress of moving this node's outdated records into quarantine, where they are no longer served.
 #[derive(Debug)]
-pub(crate) struct Quarantine {
+pub(crate) struct QuarantineProgress {
     pub(crate) active: Option<(QuarantineReason, QuarantineStep)>,
     pub(crate) records: u64,
     pub(crate) retry_at: Instant,
 }
 
-impl Quarantine {
+impl QuarantineProgress {
     pub(crate) fn new(now: Instant) -> Self {
         Self {
             active: None,
@@ -247,7 +247,7 @@ impl Quarantine {
 
     /// Returns the write that marks the start of the quarantine on disk. It must be in one batch
     /// with the change that causes the quarantine.
-    pub(crate) fn quarantine_start_write(&self) -> Option<Write> {
+    pub(crate) fn quarantine_marker_write(&self) -> Option<Write> {
         self.active
             .as_ref()
             .map(|(reason, _)| stale_record_quarantine::put_in_progress_marker(*reason))
@@ -286,7 +286,7 @@ pub(crate) struct QuarantineRedundancyCheck {
 
 /// The reads of quarantined records in progress, and the last count of these records.
 #[derive(Debug, Default)]
-pub(crate) struct QuarantineCount {
+pub(crate) struct QuarantineCountingState {
     /// The scan of the count in progress.
     pub(super) scan: Option<(IoId, QuarantineScanPurpose)>,
     /// The number and total bytes of quarantined records, as of the last count.
@@ -298,7 +298,7 @@ pub(crate) struct QuarantineCount {
     pub(super) replica_counter: u64,
 }
 
-impl QuarantineCount {
+impl QuarantineCountingState {
     /// Returns a state in which a first count of the quarantined records is due.
     pub(crate) fn new() -> Self {
         Self {
@@ -352,7 +352,7 @@ pub(crate) fn is_covered_by_live_record(
     gaps: &[Gap],
 ) -> bool {
     let decoded = QuarantineKey::parse(key).and_then(|QuarantineKey { key, .. }| {
-        let (reason, record) = stale_record_quarantine::decode_value(value)?;
+        let (reason, record) = stale_record_quarantine::decode_reason_and_record(value)?;
         let is_refilled = reason == QuarantineReason::LostWrites
             && !is_in_lost_range(gaps, key.bucket, key.token);
         let decode = |bytes| format::decode(&key, bytes).ok();
@@ -362,6 +362,6 @@ pub(crate) fn is_covered_by_live_record(
         !replica.suspect && replica.version_set.has_all_versions_of(&quarantined)
             || is_refilled
                 && quarantined.strong_state().is_none()
-                && replica.version_set.includes(&quarantined)
+                && replica.version_set.subsumes_state(&quarantined)
     })
 }

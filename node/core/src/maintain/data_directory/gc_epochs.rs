@@ -10,14 +10,14 @@ use quorate_wire::QuarantineReason;
 
 use crate::{
     cluster::is_ring_member,
-    effect::outbox::{AfterPersistAction, GcEpochRaise},
-    maintain::data_directory::directory_state::DirectoryState,
+    effect::outbox::{AfterPersistAction, PendingGcEpochRaise},
+    maintain::data_directory::directory_state::DirectoryTrustState,
     model::gc_epoch::GcEpoch,
     runtime::context::Cx,
     storage::{Write, gc_epochs::META_GC_EPOCHS_KEY},
 };
 
-impl DirectoryState {
+impl DirectoryTrustState {
     /// Handles a peer's rejection of our records because its GC epoch is higher. Adopts that GC epoch if this
     /// is safe.
     ///
@@ -46,7 +46,7 @@ impl DirectoryState {
         }
         store_gc_epoch(
             cx,
-            GcEpochRaise {
+            PendingGcEpochRaise {
                 slot,
                 gc_epoch,
                 fence: None,
@@ -95,26 +95,26 @@ impl DirectoryState {
         if newly_declares_data_lost(before, after, None)
             && let Some(epoch) = self.pending_gc_raise.take()
         {
-            return cx.replica.gc_epochs.raise_all(epoch);
+            return cx.replica.gc_epochs.commit_raise_all(epoch);
         }
         Vec::new()
     }
 }
 
 /// Stores a higher GC epoch for one slot.
-pub(crate) fn store_gc_epoch(cx: &mut Cx<'_>, raise: GcEpochRaise) {
+pub(crate) fn store_gc_epoch(cx: &mut Cx<'_>, raise: PendingGcEpochRaise) {
     let gc_epochs = &mut cx.replica.gc_epochs;
     let record = gc_epochs.prepare_epoch_raise(raise.slot, raise.gc_epoch);
     let write = Write::put_meta(META_GC_EPOCHS_KEY, record);
     cx.out
-        .persist(vec![write], AfterPersistAction::GcEpochRaised(raise));
+        .persist_node_state(vec![write], AfterPersistAction::GcEpochRaised(raise));
 }
 
 /// Puts a stored GC epoch into force: records read under older ones are rejected from now on. Returns true if
 /// the GC epoch rose.
-pub(crate) fn apply_stored_gc_epoch(cx: &mut Cx<'_>, raise: GcEpochRaise) -> bool {
+pub(crate) fn apply_stored_gc_epoch(cx: &mut Cx<'_>, raise: PendingGcEpochRaise) -> bool {
     let gc_epochs = &mut cx.replica.gc_epochs;
-    gc_epochs.raise(raise.slot, raise.gc_epoch)
+    gc_epochs.commit_epoch_raise(raise.slot, raise.gc_epoch)
 }
 
 /// Returns the write that records that this node leaves the ring, if the configuration `after`
@@ -146,13 +146,13 @@ pub(crate) fn clear_left_ring_flag(cx: &mut Cx<'_>) {
     gc_epochs.clear_left_ring();
     let write = Write::put_meta(META_GC_EPOCHS_KEY, gc_epochs.to_bytes());
     cx.out
-        .persist(vec![write], AfterPersistAction::LeftRingCleared(left));
+        .persist_node_state(vec![write], AfterPersistAction::LeftRingCleared(left));
 }
 
 /// Marks this node again as holding records from its previous ring membership, because the disk was
 /// too full for [`clear_left_ring_flag`] to clear that mark. The next progress report retries. If the mark
 /// stayed on disk, a node that rejoins the ring would quarantine its new records after a restart.
-pub(crate) fn restore_left_ring_flag(cx: &mut Cx<'_>, left: RingEpoch) {
+pub(crate) fn undo_clearing_left_ring_flag(cx: &mut Cx<'_>, left: RingEpoch) {
     if !is_ring_member(&cx.cluster.config, cx.cluster.me) {
         cx.replica.gc_epochs.mark_left_ring(left);
     }

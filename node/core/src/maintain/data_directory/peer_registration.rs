@@ -27,7 +27,7 @@ use crate::{
         internal_message::InternalEvent, observability_event::Event, outbox::AfterPersistAction,
     },
     maintain::data_directory::directory_state::{
-        ANNOUNCE_INTERVAL, DirectoryState, Registration, RegistrationState as State,
+        ANNOUNCE_INTERVAL, DirectoryTrustState, PeerRegistration, RegistrationState as State,
     },
     message::{DataDirAnnounceResponse, Message, RpcId, TrafficClass, ring_change::RingMessage},
     runtime::context::Cx,
@@ -53,7 +53,7 @@ const GOSSIPED_ENTRIES_MAX: usize = 64;
 const ANNOUNCEMENT_WINDOW_MIN: usize = 4;
 const MEMBERS_PER_ANNOUNCEMENT: usize = 25;
 
-impl Registration {
+impl PeerRegistration {
     /// Reduces `missing` to the members to contact now. Each announcement costs two handshakes and a disk
     /// write, so when a large cluster starts, announcements are sent only as fast as responses arrive.
     fn limit_announcements(&mut self, cx: &mut Cx<'_>, missing: &mut Vec<NodeId>) {
@@ -72,7 +72,7 @@ impl Registration {
         missing.sort_by_key(|node| {
             let has_responded = self.confirmed_by.contains(node);
             (
-                !cluster.reaches(*node),
+                !cluster.can_reach(*node),
                 has_responded,
                 !cluster.gossip.is_neighbour(*node),
             )
@@ -85,9 +85,9 @@ impl Registration {
     }
 }
 
-impl DirectoryState {
+impl DirectoryTrustState {
     /// Decodes the stored table of the members' data directories, by which this node detects their rollbacks.
-    pub(crate) fn restore_incarnations(&mut self, incarnation_table: &[u8]) {
+    pub(crate) fn decode_peer_incarnations(&mut self, incarnation_table: &[u8]) {
         self.registration.incarnation_table = IncarnationTable::from_bytes(incarnation_table);
     }
 
@@ -107,7 +107,7 @@ impl DirectoryState {
         self.registration
             .incarnation_table
             .retain(|node| cx.cluster.is_known_node(node));
-        self.update_acceptance(cx);
+        self.accept_if_enough_confirmations(cx);
         let mut others = Self::other_members(cx);
         let missing = others.iter().filter(|node| {
             !self.registration.confirmed_by.contains(node) || self.should_poll_readiness(cx, **node)
@@ -136,9 +136,9 @@ impl DirectoryState {
 
     /// Schedules the next registration timeout soon, as long as the cluster configuration does not
     /// list the UUID of this node's data directory.
-    pub(crate) fn schedule_recheck(&mut self, cx: &Cx<'_>) {
+    pub(crate) fn recheck_while_uuid_unlisted(&mut self, cx: &Cx<'_>) {
         let named = cx.cluster.config.member_data_dir_id(cx.cluster.me);
-        if cx.must_rebuild() || named == Some(NodeUuid::ANY) {
+        if cx.must_rebuild_local_data() || named == Some(NodeUuid::ANY) {
             self.register_soon(cx);
         }
     }
@@ -162,8 +162,8 @@ impl DirectoryState {
         if registration.last_write_count != written {
             registration.last_write_count = written;
             let nonce = cx.rng.random();
-            let identity = cx.replica.next_incarnation(nonce);
-            cx.out.persist(
+            let identity = cx.replica.start_next_incarnation(nonce);
+            cx.out.persist_node_state(
                 vec![identity.to_store_write()],
                 AfterPersistAction::Identity(identity),
             );
@@ -181,7 +181,7 @@ impl DirectoryState {
         let registration = &mut self.registration;
         let known = registration
             .incarnation_table
-            .iter_after(registration.gossip_cursor);
+            .iter_wrapping_after_member(registration.gossip_cursor);
         let entries: Vec<KnownIncarnation> = known.take(GOSSIPED_ENTRIES_MAX).copied().collect();
         // The next announcement repeats this one's last member, whose entries may not all have fitted.
         if let Some(whole) = entries.chunk_by(|a, b| a.node == b.node).nth_back(1) {
@@ -247,7 +247,7 @@ impl DirectoryState {
                 self.registration.incarnation_table.to_bytes(),
             );
             let then = AfterPersistAction::IncarnationTable(version, from, Box::new(response));
-            cx.out.persist(vec![write], then);
+            cx.out.persist_node_state(vec![write], then);
         } else {
             cx.out.send(from, TrafficClass::Control, response);
         }
@@ -337,7 +337,7 @@ impl DirectoryState {
         }
         // The check iterates over all members, so a large cluster defers it to the next announcement round.
         if !cx.cluster.is_too_large_for_broadcast() {
-            self.update_acceptance(cx);
+            self.accept_if_enough_confirmations(cx);
         }
     }
 
@@ -352,7 +352,7 @@ impl DirectoryState {
     }
 
     /// Decides whether enough members have confirmed that this node's data directory is no copy or rollback.
-    pub(crate) fn update_acceptance(&mut self, cx: &mut Cx<'_>) {
+    pub(crate) fn accept_if_enough_confirmations(&mut self, cx: &mut Cx<'_>) {
         let others = Self::other_members(cx);
         let registration = &self.registration;
         let has_confirmed = |node: &&NodeId| registration.confirmed_by.contains(node);
@@ -378,7 +378,7 @@ impl DirectoryState {
             .is_majority_of_site(|node| node == cx.cluster.me || has_confirmed(&&node));
         let accepts_in_site = in_site && is_named && current && (all || waited);
         let may_allocate_dots =
-            others.is_empty() || Registration::majority_size(others.len()) <= confirmed;
+            others.is_empty() || PeerRegistration::majority_size(others.len()) <= confirmed;
         let state = &mut self.registration.state;
         match state {
             State::ChangingUuid { .. } | State::Complete => {}
@@ -396,7 +396,8 @@ impl DirectoryState {
     /// Recomputes the node's `Lifecycle` state, and tells the replica whether its copies count for quorums.
     pub(crate) fn update_lifecycle(&mut self, cx: &mut Cx<'_>) {
         let quarantined = cx.replica.is_quarantining_records();
-        let rebuilding = cx.must_rebuild() || self.registration.is_changing_uuid() || quarantined;
+        let rebuilding =
+            cx.must_rebuild_local_data() || self.registration.is_changing_uuid() || quarantined;
         let accepted = self.registration.is_accepted();
         // If the configuration does not list this data directory's UUID, the directory may be an empty
         // replacement for a lost one. The node must then not serve while it is cut off from the members.
@@ -428,7 +429,7 @@ impl DirectoryState {
             cx.out.release_delayed_acks();
         }
         if begins {
-            self.schedule_quarantine_trim();
+            self.schedule_redundant_record_purge();
         }
     }
 
@@ -438,7 +439,7 @@ impl DirectoryState {
             return;
         }
         let before = *cx.replica.identity();
-        cx.out.event(Event::DirectoryFenced {
+        cx.out.emit_event(Event::DirectoryFenced {
             uuid: before.uuid,
             reason,
         });
@@ -451,7 +452,7 @@ impl DirectoryState {
         registration.confirmed_by.clear();
         registration.previous_uuid = Some(before.uuid);
         let identity = before.with_new_uuid(NodeUuid::new(uuid));
-        cx.out.emit_urgent(InternalEvent::DirectoryRejected);
+        cx.out.emit_urgent_event(InternalEvent::DirectoryRejected);
         self.begin_quarantine(cx, QuarantineReason::RolledBack);
         self.store_new_identity(cx, identity);
         self.update_lifecycle(cx);
@@ -459,9 +460,9 @@ impl DirectoryState {
 
     fn store_new_identity(&self, cx: &mut Cx<'_>, identity: Identity) {
         let mut writes = vec![identity.to_store_write()];
-        writes.extend(self.quarantine.quarantine_start_write());
+        writes.extend(self.quarantine.quarantine_marker_write());
         cx.out
-            .persist(writes, AfterPersistAction::Identity(identity));
+            .persist_node_state(writes, AfterPersistAction::Identity(identity));
     }
 
     /// Starts using the data directory's identity that was just stored, and announces it to the members.
@@ -503,7 +504,7 @@ impl DirectoryState {
             return;
         }
         let identity = cx.replica.set_rebuilding(rebuilding);
-        cx.out.persist(
+        cx.out.persist_node_state(
             vec![identity.to_store_write()],
             AfterPersistAction::Identity(identity),
         );
@@ -512,7 +513,7 @@ impl DirectoryState {
 
     /// Checks the registration again, because a new cluster configuration may have other members.
     pub(crate) fn on_config_adopted(&mut self, cx: &mut Cx<'_>) {
-        self.update_acceptance(cx);
+        self.accept_if_enough_confirmations(cx);
         self.register_soon(cx);
     }
 }

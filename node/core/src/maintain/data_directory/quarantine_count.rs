@@ -11,22 +11,22 @@ use quorate_ring::NodeId;
 use crate::{
     effect::outbox::{AfterPersistAction, ScanPurpose},
     maintain::data_directory::directory_state::{
-        DirectoryState, QuarantineRedundancyCheck, QuarantineScanPurpose,
+        DirectoryTrustState, QuarantineRedundancyCheck, QuarantineScanPurpose,
     },
     message::{
         Message, RpcId, TrafficClass,
         maintenance::{MaintenanceMessage, QUARANTINE_BYTES_MAX, QUARANTINE_ITEMS_MAX},
     },
-    model::key::successor,
+    model::key::next_store_key,
     replica::Replica,
     runtime::context::Cx,
     storage::{
-        Command, IoId, ScanBounds, Table, Unreadable, Write,
+        Command, IoId, ScanBounds, Table, UnreadableError, Write,
         stale_record_quarantine::{QUARANTINE_KEY_RANGE_END, QUARANTINE_PREFIX, QuarantineKey},
     },
 };
 
-impl DirectoryState {
+impl DirectoryTrustState {
     /// Handles a peer's request to delete records from this node's quarantine.
     pub(crate) fn drop_quarantined(
         &mut self,
@@ -50,7 +50,7 @@ impl DirectoryState {
         }
         let count = writes.len() as u64;
         cx.out
-            .persist(writes, AfterPersistAction::Discarded(from, id, count));
+            .persist_node_state(writes, AfterPersistAction::Discarded(from, id, count));
     }
 
     /// Tells the requesting peer how many quarantined records this node has deleted.
@@ -69,7 +69,7 @@ impl DirectoryState {
 
     /// Schedules a pass that deletes the quarantined records whose versions are all in this node's
     /// live records. Call it once the live records are complete.
-    pub(crate) const fn schedule_quarantine_trim(&mut self) {
+    pub(crate) const fn schedule_redundant_record_purge(&mut self) {
         let any = self.quarantine_count.totals.0 != 0 || self.is_counting();
         self.quarantine_count.needs_recount |= any;
     }
@@ -138,7 +138,7 @@ impl DirectoryState {
         &mut self,
         cx: &mut Cx<'_>,
         io_id: IoId,
-        page: Result<Vec<(Bytes, Bytes)>, Unreadable>,
+        page: Result<Vec<(Bytes, Bytes)>, UnreadableError>,
         more: bool,
     ) {
         let Some((_, purpose)) = self
@@ -159,7 +159,7 @@ impl DirectoryState {
         // A page that the store cannot read ends the list.
         let mut records = page.unwrap_or_default();
         let next = records.last().filter(|_| more);
-        let next = next.map_or_else(Bytes::new, |(key, _)| successor(key));
+        let next = next.map_or_else(Bytes::new, |(key, _)| next_store_key(key));
         match purpose {
             QuarantineScanPurpose::Count(count, bytes) if cx.replica.counts_for_read_quorum() => {
                 records.reverse();
@@ -201,7 +201,7 @@ impl DirectoryState {
         while let Some((key, value)) = comparison.records.last() {
             if let Some(quarantined) = QuarantineKey::parse(key) {
                 let start = quarantined.key.store_key();
-                let end = successor(&start);
+                let end = next_store_key(&start);
                 return self.start_count_scan(
                     cx,
                     QuarantineScanPurpose::Compare(comparison),
@@ -223,7 +223,8 @@ impl DirectoryState {
             })
             .collect();
         if !writes.is_empty() {
-            cx.out.persist(writes, AfterPersistAction::Nothing);
+            cx.out
+                .persist_node_state(writes, AfterPersistAction::Nothing);
         }
         self.continue_count(cx, comparison.count, comparison.bytes, comparison.next_key);
     }

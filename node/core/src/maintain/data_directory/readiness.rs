@@ -8,13 +8,13 @@
 
 use quorate_ring::{NodeId, NodeUuid};
 
-use crate::{maintain::data_directory::directory_state::DirectoryState, runtime::context::Cx};
+use crate::{maintain::data_directory::directory_state::DirectoryTrustState, runtime::context::Cx};
 
 /// If a majority is up but its copies do not count for reads yet, the node reports ready after this
 /// many times `registration_wait`. It cannot wait for rebuilds of members, which may take much longer.
 const READY_TIMEOUT_FACTOR: u32 = 5;
 
-impl DirectoryState {
+impl DirectoryTrustState {
     /// True if the starting node may report that it is ready: quorum reads can succeed, or its wait
     /// has timed out.
     pub(crate) fn may_report_ready(&self, cx: &Cx<'_>) -> bool {
@@ -23,7 +23,7 @@ impl DirectoryState {
         let is_bootstrapping =
             cx.cluster.config.member_data_dir_id(cx.cluster.me) == Some(NodeUuid::ANY);
         let is_registered =
-            self.registration.may_serve() && (!is_bootstrapping || cx.must_rebuild());
+            self.registration.may_serve() && (!is_bootstrapping || cx.must_rebuild_local_data());
         let registration = &self.registration;
         let counts = |node: &NodeId| registration.serving_reads.contains(node);
         let has_quorum = is_registered

@@ -27,15 +27,15 @@ use crate::{
         outbox::{AfterPersistAction, ScanPurpose},
     },
     maintain::data_directory::directory_state::{
-        DirectoryState, NO_TIMEOUT, QuarantineScanPosition, QuarantineStep,
+        DirectoryTrustState, NO_TIMEOUT, QuarantineScanPosition, QuarantineStep,
     },
     message::{Message, hint::HintMessage, range_read::RangeReadPurpose},
-    model::key::successor,
+    model::key::next_store_key,
     runtime::context::Cx,
     storage::{
-        Command, IoId, RecordKey, ScanBounds, Table, Unreadable, Write,
+        Command, IoId, RecordKey, ScanBounds, Table, UnreadableError, Write,
         data_dir_identity::process_state::Lifecycle, gc_epochs::META_GC_EPOCHS_KEY,
-        lost_range::RecordLoss, stale_record_quarantine, transfer_checkpoint,
+        lost_range::RecordLossEvent, stale_record_quarantine, transfer_checkpoint,
     },
 };
 
@@ -45,7 +45,7 @@ const BATCH_BYTES: usize = 512 << 10;
 /// How long to wait before retrying a scan that has failed, or a write that a full disk has rejected.
 const BACKOFF: Duration = Duration::from_secs(1);
 
-impl DirectoryState {
+impl DirectoryTrustState {
     /// Starts a quarantine, which sets all stored records aside as outdated; none is served from
     /// now on. Returns the write that must be durable before any record is moved. `None` if this
     /// node is the cluster's only voting member, because no other copies exist.
@@ -63,8 +63,8 @@ impl DirectoryState {
             self.quarantine.records = 0;
         }
         cx.replica.set_lifecycle(Lifecycle::Quarantining);
-        cx.out.emit_urgent(InternalEvent::QuarantineBegan);
-        self.quarantine.quarantine_start_write()
+        cx.out.emit_urgent_event(InternalEvent::QuarantineBegan);
+        self.quarantine.quarantine_marker_write()
     }
 
     /// At startup, resumes the quarantine that an earlier process began, or begins one that the
@@ -73,7 +73,7 @@ impl DirectoryState {
         if self.begin_quarantine(cx, reason).is_some() {
             self.quarantine.on_quarantine_start_stored();
         } else {
-            cx.out.persist(
+            cx.out.persist_node_state(
                 vec![stale_record_quarantine::delete_in_progress_marker()],
                 AfterPersistAction::Nothing,
             );
@@ -95,7 +95,7 @@ impl DirectoryState {
         if is_joining && had_left && !cx.replica.is_quarantining_records() {
             let writes = self.begin_quarantine(cx, QuarantineReason::OutOfRing);
             cx.out
-                .persist(writes.into_iter().collect(), AfterPersistAction::Quarantine);
+                .persist_node_state(writes.into_iter().collect(), AfterPersistAction::Quarantine);
             self.update_lifecycle(cx);
         }
     }
@@ -106,23 +106,24 @@ impl DirectoryState {
             self.quarantine.retry_at = cx.now.mono + NO_TIMEOUT;
             if let Some((reason, QuarantineStep::StoringMarker)) = &self.quarantine.active {
                 let begin = stale_record_quarantine::put_in_progress_marker(*reason);
-                cx.out.persist(vec![begin], AfterPersistAction::Quarantine);
+                cx.out
+                    .persist_node_state(vec![begin], AfterPersistAction::Quarantine);
             }
-            self.read_for_quarantine(cx);
+            self.scan_records_to_quarantine(cx);
         }
     }
 
     /// Reads the first page of records to quarantine, once the replica has no jobs in progress.
     pub(crate) fn continue_quarantine(&mut self, cx: &mut Cx<'_>) {
         if let Some((_, step @ QuarantineStep::AwaitingJobs)) = &mut self.quarantine.active
-            && cx.replica.active_keys_and_bytes() == (0, 0)
+            && cx.replica.active_key_count_and_bytes() == (0, 0)
         {
             *step = QuarantineStep::ReadDue(QuarantineScanPosition::whole_table(Table::Objects));
-            self.read_for_quarantine(cx);
+            self.scan_records_to_quarantine(cx);
         }
     }
 
-    fn read_for_quarantine(&mut self, cx: &mut Cx<'_>) {
+    fn scan_records_to_quarantine(&mut self, cx: &mut Cx<'_>) {
         let Some((_, step)) = &mut self.quarantine.active else {
             return;
         };
@@ -153,7 +154,7 @@ impl DirectoryState {
         &mut self,
         cx: &mut Cx<'_>,
         io_id: IoId,
-        page: Result<Vec<(Bytes, Bytes)>, Unreadable>,
+        page: Result<Vec<(Bytes, Bytes)>, UnreadableError>,
         more: bool,
     ) {
         let (reason, position) = match &self.quarantine.active {
@@ -172,7 +173,7 @@ impl DirectoryState {
             (table == Table::Objects).then(|| QuarantineScanPosition::whole_table(Table::Hints));
         let last = page.last().filter(|_| more);
         let next = last
-            .map(|(key, _)| QuarantineScanPosition::starting_at(table, successor(key)))
+            .map(|(key, _)| QuarantineScanPosition::starting_at(table, next_store_key(key)))
             .or(hints);
         let mut writes = Vec::new();
         for (store_key, record) in page {
@@ -191,10 +192,10 @@ impl DirectoryState {
             writes.push(transfer_checkpoint::delete());
             writes.push(stale_record_quarantine::delete_in_progress_marker());
         }
-        self.write_quarantine(cx, writes, next);
+        self.submit_quarantine_writes(cx, writes, next);
     }
 
-    fn write_quarantine(
+    fn submit_quarantine_writes(
         &mut self,
         cx: &mut Cx<'_>,
         writes: Vec<Write>,
@@ -205,14 +206,15 @@ impl DirectoryState {
             *step = QuarantineStep::Writing(next);
         }
         if is_last {
-            cx.out.emit_urgent(InternalEvent::ClearLossMarker(
-                RecordLoss::Quarantine,
+            cx.out.emit_urgent_event(InternalEvent::ClearLossMarker(
+                RecordLossEvent::Quarantine,
                 writes,
             ));
         } else if writes.is_empty() {
             self.on_quarantine_written(cx);
         } else {
-            cx.out.persist(writes, AfterPersistAction::Quarantine);
+            cx.out
+                .persist_node_state(writes, AfterPersistAction::Quarantine);
         }
     }
 
@@ -225,7 +227,7 @@ impl DirectoryState {
             QuarantineStep::StoringMarker => *step = QuarantineStep::AwaitingJobs,
             QuarantineStep::Writing(Some(position)) => {
                 *step = QuarantineStep::ReadDue(position.clone());
-                self.read_for_quarantine(cx);
+                self.scan_records_to_quarantine(cx);
             }
             QuarantineStep::Writing(None) => self.finish_quarantine(cx),
             QuarantineStep::AwaitingJobs
@@ -251,7 +253,7 @@ impl DirectoryState {
         let Some((reason, _)) = self.quarantine.active.take() else {
             return;
         };
-        cx.out.event(Event::Quarantined {
+        cx.out.emit_event(Event::Quarantined {
             records: self.quarantine.records,
             why: reason,
         });
@@ -260,7 +262,7 @@ impl DirectoryState {
         cx.replica.set_lifecycle(Lifecycle::Unregistered);
         cx.replica.clear_caches_and_indexes(cx.limits);
         self.quarantine_count.schedule_quarantine_recount();
-        cx.out.emit_urgent(InternalEvent::QuarantineEnded);
+        cx.out.emit_urgent_event(InternalEvent::QuarantineEnded);
     }
 }
 

@@ -5,7 +5,7 @@
     reason = "a test looks for one kind of message"
 )]
 
-use quorate_ring::{ClusterConfig, NodeUuid, RingEpoch, Voter};
+use quorate_ring::{ClusterConfig, ConfigVoter, NodeUuid, RingEpoch};
 
 use crate::{
     message::{
@@ -24,7 +24,7 @@ fn with_record() -> (Fixture, String) {
     let key = fixture.key_by_ownership(true);
     let put = fixture.put(&key, |write| write.w = Some(1));
     fixture.expect_written(put);
-    fixture.take_replicates();
+    fixture.take_replicate_messages();
     (fixture, key)
 }
 
@@ -55,7 +55,7 @@ fn newest_incarnation(fixture: &Fixture) -> (u64, u64) {
 
 /// Returns the configuration after `config` that names `uuid` as the node's data directory.
 fn config_with_uuid(config: &ClusterConfig, uuid: NodeUuid) -> ClusterConfig {
-    let voter = Voter {
+    let voter = ConfigVoter {
         node: node_id(1),
         uuid,
     };
@@ -98,7 +98,7 @@ fn unregistered_node_does_not_vote() {
             message,
         },
     );
-    let votes = fixture.take_sent(|message| {
+    let votes = fixture.take_sent_messages(|message| {
         let Message::Ring { message, .. } = message else {
             return None;
         };
@@ -125,7 +125,7 @@ fn unregistered_node_blocks_gc() {
         candidates: Vec::new(),
     };
     fixture.receive(2, Message::Gc { id: RpcId(1), body });
-    let ready = fixture.take_sent(|message| match message {
+    let ready = fixture.take_sent_messages(|message| match message {
         Message::Gc {
             body: GcMessage::Voted { readiness, .. },
             ..
@@ -227,7 +227,7 @@ fn fetch_is_rejected_during_quarantine() {
         },
     };
     fixture.receive(2, fetch);
-    let verdicts = fixture.take_sent(|message| match message {
+    let verdicts = fixture.take_sent_messages(|message| match message {
         Message::Replicated { verdict, .. } => Some(verdict.clone()),
         _ => None,
     });
@@ -249,7 +249,7 @@ fn incarnation_advances_only_after_writes() {
 #[test]
 fn node_is_ready_once_majority_serves_reads() {
     let mut fixture = Fixture::with_directory_verdict(3, None);
-    fixture.register_directories();
+    fixture.register_data_directories();
     register(&mut fixture, 2, false);
     register(&mut fixture, 3, false);
     assert!(fixture.counts_toward_quorums());
@@ -265,7 +265,7 @@ fn node_is_ready_once_majority_serves_reads() {
 #[test]
 fn isolated_node_serves_only_r1_reads() {
     let mut fixture = Fixture::with_directory_verdict(3, None);
-    fixture.register_directories();
+    fixture.register_data_directories();
     let key = fixture.key_by_ownership(true);
     let early = fixture.get(&key, 1);
     assert!(
@@ -275,7 +275,7 @@ fn isolated_node_serves_only_r1_reads() {
     fixture.advance_ms(1_000);
     let one = fixture.get(&key, 1);
     let two = fixture.get(&key, 2);
-    fixture.expect_read(one);
+    fixture.expect_get_reply(one);
     assert!(fixture.reply_for(two).is_none());
 }
 
@@ -284,7 +284,7 @@ fn lost_directory_is_rebuilt_before_serving() {
     let mut fixture = Fixture::new(3);
     let key = fixture.key_by_ownership(true);
     let record_key = fixture.record_key(&key);
-    let item = row(&record_key, fixture.peer_record(&key, "kept"));
+    let item = row(&record_key, fixture.record_written_by_peer(&key, "kept"));
     fixture.adopt_config(&config_with_uuid(&fixture.config(), NodeUuid::new(99)));
     let suspending = fixture
         .config()
@@ -294,7 +294,7 @@ fn lost_directory_is_rebuilt_before_serving() {
     let mut from = Vec::new();
     for _ in 0..40 {
         fixture.advance_ms(300);
-        from.extend(fixture.serve_transfers(std::slice::from_ref(&item)));
+        from.extend(fixture.reply_to_transfer_requests(std::slice::from_ref(&item)));
     }
     assert_eq!(fixture.node.view().rebuild_transfers_left(), 0);
     for member in [2, 3] {

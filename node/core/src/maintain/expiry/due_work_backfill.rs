@@ -11,14 +11,15 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use xxhash_rust::xxh3::Xxh3;
 
-use super::cleanup_rules::pending_maintenance;
+use super::cleanup_rules::cleanup_needed_by_record;
 use crate::{
     cluster::Cluster,
-    model::key::successor,
+    model::key::next_store_key,
     replica::LocalRecord,
-    runtime::{context::Cx, derived_tables::MaintenanceStep},
+    runtime::{context::Cx, derived_tables::NextMaintenanceStep},
     storage::{
-        BucketId, RecordKey, ScanBounds, Table, Write, expiry_gc_schedule, lost_range::RecordLoss,
+        BucketId, RecordKey, ScanBounds, Table, Write, expiry_gc_schedule,
+        lost_range::RecordLossEvent,
     },
 };
 
@@ -28,13 +29,13 @@ pub(super) const PAGE_BYTES: usize = 1 << 20;
 /// How complete the table is: a constant below, or the [`hash_counter_owners`] that it was built for.
 type BackfillState = u64;
 /// All records have their rows, and there is no bucket of counters. A new store begins with this.
-const BUILT_NO_COUNTER_BUCKETS: BackfillState = 0;
-const BUILT_EXCEPT_COUNTERS: BackfillState = 1;
-const NOT_BUILT: BackfillState = 2;
+const STATE_DONE_NO_COUNTER_BUCKETS: BackfillState = 0;
+const STATE_DONE_EXCEPT_COUNTERS: BackfillState = 1;
+const STATE_BACKFILL_NEEDED: BackfillState = 2;
 
 /// The part of the store that a backfill has yet to read.
 #[derive(Clone, Debug)]
-struct RemainingScan {
+struct UnscannedRange {
     /// The buckets to read, starting from the end of the list. `None` stands for all buckets.
     buckets: Vec<Option<BucketId>>,
     from: Bytes,
@@ -45,17 +46,21 @@ struct RemainingScan {
 pub(super) struct Backfill {
     current: BackfillState,
     target: BackfillState,
-    remaining: Option<RemainingScan>,
+    remaining: Option<UnscannedRange>,
     /// What `remaining` becomes when the batch in progress is stored.
-    after_batch: Option<RemainingScan>,
+    after_batch: Option<UnscannedRange>,
 }
 
 impl Backfill {
     pub(super) fn new(stored: Option<&Bytes>) -> Self {
-        let parse = |value: &Bytes| value[..].try_into().map_or(NOT_BUILT, u64::from_le_bytes);
+        let parse = |value: &Bytes| {
+            value[..]
+                .try_into()
+                .map_or(STATE_BACKFILL_NEEDED, u64::from_le_bytes)
+        };
         Self {
-            current: stored.map_or(BUILT_NO_COUNTER_BUCKETS, parse),
-            target: BUILT_NO_COUNTER_BUCKETS,
+            current: stored.map_or(STATE_DONE_NO_COUNTER_BUCKETS, parse),
+            target: STATE_DONE_NO_COUNTER_BUCKETS,
             remaining: None,
             after_batch: None,
         }
@@ -65,23 +70,23 @@ impl Backfill {
         let target = hash_counter_owners(cluster);
         let has_changed = std::mem::replace(&mut self.target, target) != target;
         if has_changed && self.current != target {
-            self.restart(if self.current == NOT_BUILT {
-                NOT_BUILT
+            self.restart(if self.current == STATE_BACKFILL_NEEDED {
+                STATE_BACKFILL_NEEDED
             } else {
-                BUILT_EXCEPT_COUNTERS
+                STATE_DONE_EXCEPT_COUNTERS
             });
         }
     }
 
     pub(super) fn invalidate(&mut self) {
-        self.restart(NOT_BUILT);
+        self.restart(STATE_BACKFILL_NEEDED);
     }
 
-    pub(super) fn invalidate_on_disk(&self, loss: RecordLoss) -> Write {
-        build_state_write(match loss {
+    pub(super) fn invalidate_on_disk(&self, loss: RecordLossEvent) -> Write {
+        backfill_state_meta_write(match loss {
             // A backfill made since the loss stays valid, because refetched records add their own rows.
-            RecordLoss::Gap(_) => self.current,
-            RecordLoss::Quarantine => NOT_BUILT,
+            RecordLossEvent::Gap(_) => self.current,
+            RecordLossEvent::Quarantine => STATE_BACKFILL_NEEDED,
         })
     }
 
@@ -92,21 +97,21 @@ impl Backfill {
     }
 
     /// Returns the next store command, if there is work.
-    pub(super) fn next_step(&mut self, cx: &Cx<'_>) -> Option<MaintenanceStep> {
+    pub(super) fn next_step(&mut self, cx: &Cx<'_>) -> Option<NextMaintenanceStep> {
         // A backfill must not use up the last free disk space.
         if self.current == self.target || cx.cluster.host_status.disk_low {
             return None;
         }
         let Some(remaining) = &self.remaining else {
-            let buckets = if self.current == NOT_BUILT {
+            let buckets = if self.current == STATE_BACKFILL_NEEDED {
                 vec![None]
             } else {
                 cx.cluster.catalogue.counter_buckets().map(Some).collect()
             };
             let from = Bytes::new();
             return Some(self.write_rows_step(
-                vec![build_state_write(self.current)],
-                RemainingScan { buckets, from },
+                vec![backfill_state_meta_write(self.current)],
+                UnscannedRange { buckets, from },
             ));
         };
         let page = ScanBounds::new(
@@ -116,7 +121,7 @@ impl Backfill {
             PAGE_BYTES,
         );
         let only = *remaining.buckets.last()?;
-        Some(MaintenanceStep::Scan(
+        Some(NextMaintenanceStep::Scan(
             Table::Objects,
             ScanBounds {
                 only_bucket: only,
@@ -131,15 +136,15 @@ impl Backfill {
         cx: &Cx<'_>,
         page: &[(Bytes, Bytes)],
         more: bool,
-    ) -> MaintenanceStep {
+    ) -> NextMaintenanceStep {
         let mut batch = Vec::new();
         let Some(mut remaining) = self.remaining.clone() else {
-            return MaintenanceStep::Write(batch);
+            return NextMaintenanceStep::Write(batch);
         };
         for (store_key, value) in page {
             if let Some(key) = RecordKey::parse(store_key) {
                 let pending =
-                    pending_maintenance(cx.cluster, &key, &LocalRecord::decode(&key, value));
+                    cleanup_needed_by_record(cx.cluster, &key, &LocalRecord::decode(&key, value));
                 batch.extend(
                     pending
                         .iter()
@@ -148,7 +153,7 @@ impl Backfill {
             }
         }
         if let Some((last, _)) = page.last().filter(|_| more) {
-            remaining.from = successor(last);
+            remaining.from = next_store_key(last);
         } else {
             remaining.buckets.pop();
             remaining.from = Bytes::new();
@@ -159,13 +164,13 @@ impl Backfill {
     fn write_rows_step(
         &mut self,
         mut batch: Vec<Write>,
-        remaining: RemainingScan,
-    ) -> MaintenanceStep {
+        remaining: UnscannedRange,
+    ) -> NextMaintenanceStep {
         if remaining.buckets.is_empty() {
-            batch.push(build_state_write(self.target));
+            batch.push(backfill_state_meta_write(self.target));
         }
         self.after_batch = Some(remaining);
-        MaintenanceStep::Write(batch)
+        NextMaintenanceStep::Write(batch)
     }
 
     /// Handles a completed write. Returns true if the backfill is now complete.
@@ -182,7 +187,7 @@ impl Backfill {
     }
 }
 
-fn build_state_write(current: BackfillState) -> Write {
+fn backfill_state_meta_write(current: BackfillState) -> Write {
     Write::put_meta(
         expiry_gc_schedule::META_BUILD_STATE_KEY,
         Bytes::copy_from_slice(&current.to_le_bytes()),
@@ -207,10 +212,10 @@ fn hash_counter_owners(cluster: &Cluster) -> BackfillState {
         }
     }
     if placements.is_empty() {
-        return BUILT_NO_COUNTER_BUCKETS;
+        return STATE_DONE_NO_COUNTER_BUCKETS;
     }
     for voter in &cluster.config.voters {
         hash.update(&voter.uuid.get().to_le_bytes());
     }
-    hash.digest().max(NOT_BUILT + 1)
+    hash.digest().max(STATE_BACKFILL_NEEDED + 1)
 }

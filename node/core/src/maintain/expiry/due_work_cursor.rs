@@ -8,7 +8,7 @@ use std::time::Duration;
 use quorate_gossip::Instant;
 
 use crate::storage::{
-    expiry_gc_schedule::{DueWork, DueWorkKind},
+    expiry_gc_schedule::{ScheduledTask, ScheduledTaskKind},
     scan::StoreRange,
 };
 
@@ -41,7 +41,7 @@ impl DueCursor {
     /// Returns the range to read. `None` if no row can lie before the second `horizon`.
     pub(super) fn next_range(
         &mut self,
-        kind: DueWorkKind,
+        kind: ScheduledTaskKind,
         horizon: u64,
         now: Instant,
     ) -> Option<StoreRange> {
@@ -50,7 +50,7 @@ impl DueCursor {
         }
         if self.remaining.is_none() && self.start_second < horizon {
             let key = |second| {
-                DueWork {
+                ScheduledTask {
                     kind,
                     unix_second: second,
                 }

@@ -77,10 +77,10 @@ fn stale_due_row_is_deleted_without_expiring_value() {
     fixture.put("session", |_| ());
     let key = fixture.record_key("session");
     fixture.write_to_disk(
-        DueWorkKind::ALL
+        ScheduledTaskKind::ALL
             .map(|kind| {
                 expiry_gc_schedule::put_row(
-                    DueWork {
+                    ScheduledTask {
                         kind,
                         unix_second: 0,
                     }
@@ -99,7 +99,7 @@ fn stale_due_row_is_deleted_without_expiring_value() {
 fn due_rows_are_rebuilt_after_block_loss() {
     let mut fixture = with_expiring_key();
     delete_due_rows(&mut fixture);
-    fixture.node.handle_lost_ranges(vec![Gap {
+    fixture.node.handle_lost_token_ranges(vec![Gap {
         bucket: None,
         first: 0,
         last: 0,

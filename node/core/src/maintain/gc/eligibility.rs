@@ -7,7 +7,7 @@ use crate::{
     message::gc::GcAction,
     model::{
         limits::Limits,
-        versions::{VersionSet, digest, mode::RecordCompaction},
+        versions::{VersionSet, digest, mode::RecordCompactionKind},
     },
     runtime::context::Cx,
     storage::RecordKey,
@@ -54,7 +54,7 @@ pub(crate) fn gc_action_to_propose(
         return Some((digest(state), GcAction::Purge));
     }
     match state.rules().compaction_kind() {
-        RecordCompaction::CompactCounter(counter) => {
+        RecordCompactionKind::CompactCounter(counter) => {
             let directories = owner_data_directories(cx.cluster, key);
             // A counter's cutoff time can never be lowered again, so it must not come from a wrong clock.
             cx.cluster_time_ms()?;
@@ -64,7 +64,7 @@ pub(crate) fn gc_action_to_propose(
                 GcAction::CompactCounter(Box::new(base)),
             ))
         }
-        RecordCompaction::PruneVector => has_prunable_version_vector(cx.limits, state)
+        RecordCompactionKind::PruneVector => has_prunable_version_vector(cx.limits, state)
             .then(|| (digest(state), GcAction::PruneVector)),
     }
 }

@@ -9,11 +9,11 @@ use quorate_ring::NodeId;
 
 use super::{
     eligibility::holds_hint_in_slot,
-    round::TombstoneGc,
-    voter::{readiness, send},
+    round::TombstoneGcInitiator,
+    voter::{local_gc_readiness, send},
 };
 use crate::{
-    effect::outbox::GcEpochRaise,
+    effect::outbox::PendingGcEpochRaise,
     message::{
         Message, RpcId,
         gc::{GcMessage, GcReadiness},
@@ -24,7 +24,7 @@ use crate::{
     },
 };
 
-impl TombstoneGc {
+impl TombstoneGcInitiator {
     /// Handles a tombstone GC message. If it is an acceptable fence (a request to reject records
     /// read before now), returns the new GC epoch that the caller must store. `clean` is
     /// true if this node holds only records that it owns.
@@ -35,10 +35,10 @@ impl TombstoneGc {
         from: NodeId,
         id: RpcId,
         body: GcMessage,
-    ) -> Option<GcEpochRaise> {
+    ) -> Option<PendingGcEpochRaise> {
         match body {
             GcMessage::Vote { epoch, .. } | GcMessage::Commit { epoch, .. } => {
-                let readiness = readiness(cx, epoch, clean);
+                let readiness = local_gc_readiness(cx, epoch, clean);
                 self.voter.on_vote_or_commit(cx, from, id, body, readiness);
             }
             GcMessage::Fence {
@@ -46,14 +46,14 @@ impl TombstoneGc {
                 slot,
                 gc_epoch,
             } => {
-                let readiness = readiness(cx, epoch, clean);
+                let readiness = local_gc_readiness(cx, epoch, clean);
                 match self
                     .voter
                     .check_gc_epoch_raise(cx, from, slot, gc_epoch, readiness)
                 {
                     Ok(true) => {
                         let fence = Some((from, id, epoch));
-                        return Some(GcEpochRaise {
+                        return Some(PendingGcEpochRaise {
                             slot,
                             gc_epoch,
                             fence,
@@ -79,12 +79,12 @@ impl TombstoneGc {
         &mut self,
         cx: &mut Cx<'_>,
         clean: bool,
-        raise: GcEpochRaise,
+        raise: PendingGcEpochRaise,
         first: bool,
     ) {
-        let GcEpochRaise { slot, gc_epoch, .. } = raise;
+        let PendingGcEpochRaise { slot, gc_epoch, .. } = raise;
         if let Some((from, id, epoch)) = raise.fence {
-            let readiness = readiness(cx, epoch, clean);
+            let readiness = local_gc_readiness(cx, epoch, clean);
             // A concurrent GC round may have stored a higher GC epoch for the same key
             // range. Then this round's request is rejected.
             let current = first || cx.replica.gc_epochs.epoch_of_slot(slot) == gc_epoch;

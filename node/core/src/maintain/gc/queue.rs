@@ -27,7 +27,7 @@ impl GcQueue {
     }
 
     /// True if the queue is more than half full, and so may soon block the search for candidates.
-    pub(crate) const fn has_backlog(&self) -> bool {
+    pub(crate) const fn is_over_half_full(&self) -> bool {
         self.count > CANDIDATES_MAX / 2
     }
 

@@ -31,10 +31,10 @@ const BLOCKED_BACKOFF: Duration = Duration::from_secs(5);
 const HANDOFF_PENDING_REASON: &str =
     "has left the ring, but has not confirmed handing off all its data";
 /// The shortest pause before a request is sent again.
-const RESEND_MIN: Duration = Duration::from_millis(250);
+const RESEND_DELAY_MIN: Duration = Duration::from_millis(250);
 
 #[derive(Debug)]
-enum GcStep {
+enum GcRoundPhase {
     Vote,
     Fence,
     /// The second vote. Only counter compaction needs it.
@@ -43,12 +43,12 @@ enum GcStep {
 }
 
 #[derive(Debug)]
-struct RoundKey {
+struct CandidateWithOwners {
     candidate: Candidate,
     owners: Vec<NodeId>,
 }
 
-const fn is_counter_compaction(key: &RoundKey) -> bool {
+const fn is_counter_compaction(key: &CandidateWithOwners) -> bool {
     matches!(key.candidate.action, GcAction::CompactCounter(_))
 }
 
@@ -56,11 +56,11 @@ const fn is_counter_compaction(key: &RoundKey) -> bool {
 struct GcRound {
     epoch: RingEpoch,
     slot: u8,
-    keys: Vec<RoundKey>,
+    keys: Vec<CandidateWithOwners>,
     /// During the vote, the highest GC epoch that members have reported. Afterwards, the new GC epoch that
     /// this GC round asks them to store.
     gc_epoch: GcEpoch,
-    step: GcStep,
+    step: GcRoundPhase,
     /// The requests of the current step.
     calls: Gather<GcMessage, ()>,
     /// The indexes of the keys on which an owner has voted no.
@@ -72,7 +72,7 @@ struct GcRound {
 
 /// Starts tombstone GC rounds for the keys whose first owner is this node.
 #[derive(Debug)]
-pub(crate) struct TombstoneGc {
+pub(crate) struct TombstoneGcInitiator {
     /// Responds to the GC requests of all initiators, including this node.
     pub(crate) voter: GcVoter,
     pub(crate) candidates: GcQueue,
@@ -90,7 +90,7 @@ struct BlockingNode {
     since: Instant,
 }
 
-impl TombstoneGc {
+impl TombstoneGcInitiator {
     pub(crate) fn new(now: Instant) -> Self {
         Self {
             voter: GcVoter::default(),
@@ -121,7 +121,7 @@ impl TombstoneGc {
         if now < round.deadline {
             return round.calls.resend_if_due(cx);
         }
-        let unresponsive = round.calls.pending().next().unwrap_or(cx.cluster.me);
+        let unresponsive = round.calls.pending_nodes().next().unwrap_or(cx.cluster.me);
         self.abandon_round(cx, unresponsive, "is not responding");
     }
 
@@ -182,20 +182,20 @@ impl TombstoneGc {
                 };
                 base.round = CompactionRound { epoch, number };
             }
-            keys.push(RoundKey { candidate, owners });
+            keys.push(CandidateWithOwners { candidate, owners });
         }
         let mut round = GcRound {
             epoch: cx.cluster.ring.epoch(),
             slot,
             keys,
             gc_epoch: GcEpoch::ZERO,
-            step: GcStep::Vote,
+            step: GcRoundPhase::Vote,
             calls: Gather::new(cx.out.new_op_handle()),
             rejected_keys: BTreeSet::new(),
             started_at: cx.now.mono,
             deadline: cx.now.mono,
         };
-        round.begin_step(cx, GcStep::Vote, members);
+        round.begin_step(cx, GcRoundPhase::Vote, members);
         self.round = Some(round);
     }
 
@@ -204,12 +204,12 @@ impl TombstoneGc {
         let Some(round) = &mut self.round else {
             return;
         };
-        let Some((from, response)) = round.calls.accept_reply(cx, reply) else {
+        let Some((from, response)) = round.calls.unpack_awaited_reply(cx, reply) else {
             return;
         };
         let readiness = match (&round.step, response) {
             (
-                GcStep::Vote | GcStep::VoteAgain,
+                GcRoundPhase::Vote | GcRoundPhase::VoteAgain,
                 GcMessage::Voted {
                     readiness,
                     gc_epoch,
@@ -217,7 +217,7 @@ impl TombstoneGc {
                     ..
                 },
             ) => {
-                if matches!(round.step, GcStep::Vote) {
+                if matches!(round.step, GcRoundPhase::Vote) {
                     round.gc_epoch = round.gc_epoch.max(gc_epoch);
                 }
                 let agreed = agreed.into_iter().chain(std::iter::repeat(false));
@@ -234,21 +234,22 @@ impl TombstoneGc {
                         .is_some();
                     if round.rejected_keys.insert(key) && has_promises {
                         cx.out
-                            .emit_internal(InternalEvent::NeedsPaxosRound(record_key));
+                            .emit_internal_event(InternalEvent::NeedsPaxosRound(record_key));
                     }
                 }
                 readiness
             }
-            (GcStep::Fence, GcMessage::Fenced { readiness, .. }) => readiness,
-            (GcStep::Commit, GcMessage::Committed { .. }) => GcReadiness::Ready,
+            (GcRoundPhase::Fence, GcMessage::Fenced { readiness, .. }) => readiness,
+            (GcRoundPhase::Commit, GcMessage::Committed { .. }) => GcReadiness::Ready,
             _ => return,
         };
         if readiness != GcReadiness::Ready {
             // Hints block only this slot (token range), so move on to the other slots soon.
-            let is_urgent = readiness == GcReadiness::HasHints && self.candidates.has_backlog();
+            let is_urgent =
+                readiness == GcReadiness::HasHints && self.candidates.is_over_half_full();
             self.abandon_round(cx, from, readiness.as_str());
             if is_urgent {
-                self.next_round_at = cx.now.mono + RESEND_MIN;
+                self.next_round_at = cx.now.mono + RESEND_DELAY_MIN;
             }
             return;
         }
@@ -272,30 +273,30 @@ impl TombstoneGc {
             return self.end_round(cx);
         }
         match round.step {
-            GcStep::Vote => {
+            GcRoundPhase::Vote => {
                 // All owners hold exactly these records. Choose a GC epoch above every member's, so that they
                 // will reject all copies of records that were read before now.
                 round.gc_epoch = round.gc_epoch.next(round.epoch);
                 let members = cx.cluster.ring.members().iter();
-                round.begin_step(cx, GcStep::Fence, members.map(|member| member.id));
+                round.begin_step(cx, GcRoundPhase::Fence, members.map(|member| member.id));
             }
-            GcStep::Fence if round.keys.iter().any(is_counter_compaction) => {
+            GcRoundPhase::Fence if round.keys.iter().any(is_counter_compaction) => {
                 round.begin_step(
                     cx,
-                    GcStep::VoteAgain,
+                    GcRoundPhase::VoteAgain,
                     round.owners_of_keys(is_counter_compaction),
                 );
             }
-            GcStep::Fence | GcStep::VoteAgain => {
+            GcRoundPhase::Fence | GcRoundPhase::VoteAgain => {
                 // All members now reject older copies of these records, so the owners may delete
                 // the tombstones.
                 if round.keys.iter().any(is_counter_compaction) {
                     cx.out
-                        .event(Event::Covered(CoveragePoint::CounterCompactionAgreed));
+                        .emit_event(Event::Covered(CoveragePoint::CounterCompactionAgreed));
                 }
-                round.begin_step(cx, GcStep::Commit, round.owners_of_keys(|_| true));
+                round.begin_step(cx, GcRoundPhase::Commit, round.owners_of_keys(|_| true));
             }
-            GcStep::Commit => self.end_round(cx),
+            GcRoundPhase::Commit => self.end_round(cx),
         }
     }
 
@@ -306,12 +307,12 @@ impl TombstoneGc {
             let took = now.since(round.started_at);
             // Vote, fence and commit each take a round trip. The governor, which paces background
             // work, does not count that time as work.
-            let network_time = cx.cluster.gossip.round_trip_max() * 3;
+            let network_time = cx.cluster.gossip.longest_member_rtt() * 3;
             let mut pause = cx
                 .governor
                 .pause_without_accounting(took.saturating_sub(network_time));
             // Throttle less during a backlog: clients are deleting faster than tombstones are purged.
-            if self.candidates.has_backlog() {
+            if self.candidates.is_over_half_full() {
                 pause = pause.min(took * 3);
             }
             self.next_round_at = now + pause.max(took);
@@ -321,7 +322,7 @@ impl TombstoneGc {
     fn report_blocked(&mut self, cx: &mut Cx<'_>, node: NodeId, reason: &'static str) {
         let same = self.blocker.filter(|blocker| blocker.node == node);
         if same.is_none_or(|blocker| blocker.reason != reason) {
-            cx.out.event(Event::GcBlocked { node, why: reason });
+            cx.out.emit_event(Event::GcBlocked { node, why: reason });
         }
         let since = same.map_or(cx.now.mono, |blocker| blocker.since);
         self.blocker = Some(BlockingNode {
@@ -352,10 +353,10 @@ impl TombstoneGc {
         let Some(round) = self.round.take() else {
             return;
         };
-        if self.candidates.has_backlog() {
+        if self.candidates.is_over_half_full() {
             // Otherwise a slot that stays blocked would fill the queue and starve the other slots.
             self.candidates.drop_candidates_in_slot(round.slot);
-        } else if !matches!(round.step, GcStep::Commit) {
+        } else if !matches!(round.step, GcRoundPhase::Commit) {
             let candidates = round.keys.into_iter().map(|key| key.candidate);
             self.candidates.requeue(round.slot, candidates.collect());
         }
@@ -364,15 +365,15 @@ impl TombstoneGc {
 
 impl GcRound {
     /// Returns the owners of the keys that satisfy `filter`.
-    fn owners_of_keys(&self, filter: impl Fn(&RoundKey) -> bool) -> BTreeSet<NodeId> {
+    fn owners_of_keys(&self, filter: impl Fn(&CandidateWithOwners) -> bool) -> BTreeSet<NodeId> {
         let keys = self.keys.iter().filter(|key| filter(key));
         keys.flat_map(|key| &key.owners).copied().collect()
     }
 
     /// Returns the indexes of the keys about which the current step asks a member.
     fn keys_for_member(&self, member: NodeId) -> Vec<usize> {
-        let only_counters = matches!(self.step, GcStep::VoteAgain);
-        let is_included = |key: &RoundKey| {
+        let only_counters = matches!(self.step, GcRoundPhase::VoteAgain);
+        let is_included = |key: &CandidateWithOwners| {
             key.owners.contains(&member) && (is_counter_compaction(key) || !only_counters)
         };
         (0..self.keys.len())
@@ -384,7 +385,7 @@ impl GcRound {
     fn begin_step(
         &mut self,
         cx: &mut Cx<'_>,
-        step: GcStep,
+        step: GcRoundPhase,
         members: impl IntoIterator<Item = NodeId>,
     ) {
         self.step = step;
@@ -402,8 +403,8 @@ impl GcRound {
             .map(|node| cx.rpc_timeout(node))
             .max();
         // Allow extra time, because a member reads or writes many records before it responds.
-        let pause = RESEND_MIN.max(slowest.unwrap_or(IDLE_INTERVAL) * 4);
-        self.calls.set_timer(cx, ResendTimer::new(pause));
+        let pause = RESEND_DELAY_MIN.max(slowest.unwrap_or(IDLE_INTERVAL) * 4);
+        self.calls.start_resend_timer(cx, ResendTimer::new(pause));
         self.deadline = cx.now.mono + pause * 10;
     }
 
@@ -413,18 +414,18 @@ impl GcRound {
         let gc_epoch = self.gc_epoch;
         let candidates = keys.iter().map(|at| self.keys[*at].candidate.clone());
         match self.step {
-            GcStep::Vote | GcStep::VoteAgain => GcMessage::Vote {
+            GcRoundPhase::Vote | GcRoundPhase::VoteAgain => GcMessage::Vote {
                 epoch,
                 slot,
                 candidates: candidates.collect(),
-                is_second_vote: matches!(self.step, GcStep::VoteAgain),
+                is_second_vote: matches!(self.step, GcRoundPhase::VoteAgain),
             },
-            GcStep::Fence => GcMessage::Fence {
+            GcRoundPhase::Fence => GcMessage::Fence {
                 epoch,
                 slot,
                 gc_epoch,
             },
-            GcStep::Commit => GcMessage::Commit {
+            GcRoundPhase::Commit => GcMessage::Commit {
                 epoch,
                 slot,
                 gc_epoch,

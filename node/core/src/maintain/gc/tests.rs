@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use quorate_ring::{NodeId, NodeUuid, Voter};
+use quorate_ring::{ConfigVoter, NodeId, NodeUuid};
 use quorate_wire::{Limit, RingRequest, StagedChange};
 
 use crate::{
@@ -23,11 +23,11 @@ use crate::{
         gc_epoch::GcEpoch,
         versions::{
             Actor, OpHash, VersionSet,
-            counter::{AckState, Counter, Increment, TtlWindowEnd},
+            counter::{Counter, IncrementAckState, IncrementIdentity, TtlWindowEnd},
             digest,
         },
     },
-    node::fixture::{Fixture, member, node_id, record},
+    node::fixture::{Fixture, encoded_record, member, node_id},
     storage::gc_epochs::slot_of_token,
 };
 
@@ -38,7 +38,7 @@ fn with_tombstone() -> (Fixture, String) {
     let key = fixture.find_key(|_, owners| owners[0] == node_id(1));
     let delete = fixture.delete(&key, None);
     fixture.expect_written(delete);
-    fixture.take_replicates();
+    fixture.take_replicate_messages();
     (fixture, key)
 }
 
@@ -58,7 +58,7 @@ fn enqueue_tombstone(fixture: &mut Fixture, key: &str) {
 
 /// Takes the GC requests and responses that the node has sent.
 fn take_gc_messages(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, GcMessage))> {
-    fixture.take_sent(|message| match message {
+    fixture.take_sent_messages(|message| match message {
         Message::Gc { id, body } => Some((*id, body.clone())),
         _ => None,
     })
@@ -179,16 +179,18 @@ fn with_fenced_compaction() -> (Fixture, String) {
         uuid: NodeUuid::new(77),
         epoch: 1,
     };
-    let increment = Increment {
+    let increment = IncrementIdentity {
         op: OpHash::new(1),
         amount: 5,
     };
     counter.assign_shard_to_window(actor, TtlWindowEnd::NEVER_EXPIRES);
     counter
-        .apply_increment(actor, increment, 1, true, 1, |_| AckState::Acknowledged)
+        .apply_increment(actor, increment, 1, true, 1, |_| {
+            IncrementAckState::Acknowledged
+        })
         .unwrap();
     let state = VersionSet::from_counter(counter);
-    fixture.store_raw(&key, record(&record_key, state.clone()));
+    fixture.store_raw_record(&key, encoded_record(&record_key, state.clone()));
     let proposed = gc_action_to_propose(&fixture.node.shared.cx(), &record_key, &state).unwrap();
     fixture
         .node
@@ -349,7 +351,7 @@ fn gc_fence_is_rejected_while_slot_has_hints() {
     let record_key = fixture.record_key(&key);
     let body = HintMessage::Store {
         epoch: fixture.config().epoch,
-        record: fixture.peer_record(&key, "older"),
+        record: fixture.record_written_by_peer(&key, "older"),
         owner: fixture.node.shared.cluster.owners(&record_key)[0],
         key: record_key.clone(),
         gc_epoch: GcEpoch::ZERO,
@@ -426,7 +428,7 @@ fn gc_requests_from_stale_epoch_are_rejected() {
 #[test]
 fn member_with_unrecorded_directory_accepts_gc_fence() {
     let (mut fixture, key) = with_tombstone();
-    let unnamed = Voter {
+    let unnamed = ConfigVoter {
         node: node_id(1),
         uuid: NodeUuid::ANY,
     };
@@ -485,14 +487,14 @@ fn write_with_stale_gc_epoch_is_reread_and_resent() {
     let mut fixture = Fixture::new(3);
     let key = fixture.key_by_ownership(true);
     let put = fixture.put(&key, |write| write.w = Some(2));
-    let (to, id) = fixture.take_replicates()[0];
+    let (to, id) = fixture.take_replicate_messages()[0];
     let slot = slot_of_token(fixture.record_key(&key).token);
     let gc_epoch = GcEpoch::ZERO.next(fixture.config().epoch);
     let body = GcMessage::StaleGcEpoch { slot, gc_epoch };
     fixture.receive_from(to, Message::Gc { id: RpcId(0), body });
     let verdict = WriteAck::Overloaded(Limit::GcEpoch);
     fixture.receive_from(to, Message::Replicated { id, verdict });
-    let again = fixture.take_sent(|message| match message {
+    let again = fixture.take_sent_messages(|message| match message {
         Message::Replicate { id, gc_epoch, .. } => Some((*id, *gc_epoch)),
         _ => None,
     });

@@ -23,7 +23,7 @@ use crate::{
         versions::{VersionSet, digest},
     },
     replica::{
-        Caller, CorruptionId, CounterCompactionVote, GcRequest, Job, JobResult, LocalRecord,
+        CompactionVoteRequest, CorruptionId, GcRequest, Job, JobRequester, JobResult, LocalRecord,
     },
     runtime::context::Cx,
     storage::{RecordKey, data_dir_identity::process_state::Lifecycle},
@@ -33,7 +33,7 @@ use crate::{
 const TASKS_MAX: usize = 64;
 
 #[derive(Debug)]
-enum VoterWork {
+enum VoteOrCommitProgress {
     Vote {
         slot: u8,
         proposed: Vec<Candidate>,
@@ -51,17 +51,17 @@ enum VoterWork {
 }
 
 #[derive(Debug)]
-struct VoterTask {
+struct PendingGcRequest {
     from: NodeId,
     rpc: RpcId,
     pending_jobs: usize,
-    work: VoterWork,
+    work: VoteOrCommitProgress,
 }
 
 /// Prepares this member's responses to the vote and commit requests of tombstone GC.
 #[derive(Debug, Default)]
 pub(crate) struct GcVoter {
-    tasks: BTreeMap<u64, VoterTask>,
+    tasks: BTreeMap<u64, PendingGcRequest>,
     last_task_id: u64,
     /// For each slot, the last accepted GC request to raise its GC epoch: the node that asked, and the new
     /// value.
@@ -88,7 +88,7 @@ impl GcVoter {
     ) {
         if self.tasks.len() >= TASKS_MAX {
             let limit = Limit::GcTasks;
-            return cx.out.event(Event::Rejected { limit });
+            return cx.out.emit_event(Event::Rejected { limit });
         }
         let is_ready = readiness == GcReadiness::Ready;
         match body {
@@ -113,7 +113,7 @@ impl GcVoter {
                     };
                     return send(cx, from, id, body);
                 }
-                let work = VoterWork::Vote {
+                let work = VoteOrCommitProgress::Vote {
                     slot,
                     proposed: candidates.iter().take(ROUND_KEYS_MAX).cloned().collect(),
                     agreed: BTreeSet::new(),
@@ -135,7 +135,7 @@ impl GcVoter {
                     return send(cx, from, id, body);
                 }
                 let done = 0;
-                let work = VoterWork::Commit { gc_epoch, done };
+                let work = VoteOrCommitProgress::Commit { gc_epoch, done };
                 self.submit_key_jobs(cx, from, id, work, candidates);
             }
             GcMessage::Voted { .. }
@@ -151,21 +151,21 @@ impl GcVoter {
         cx: &mut Cx<'_>,
         from: NodeId,
         rpc: RpcId,
-        work: VoterWork,
+        work: VoteOrCommitProgress,
         mut candidates: Vec<Candidate>,
     ) {
         candidates.truncate(ROUND_KEYS_MAX);
         self.last_task_id += 1;
         let task = self.last_task_id;
-        let commits = matches!(work, VoterWork::Commit { .. });
+        let commits = matches!(work, VoteOrCommitProgress::Commit { .. });
         let is_first = matches!(
             work,
-            VoterWork::Vote {
+            VoteOrCommitProgress::Vote {
                 is_second_vote: false,
                 ..
             }
         );
-        let pending = VoterTask {
+        let pending = PendingGcRequest {
             from,
             rpc,
             pending_jobs: candidates.len(),
@@ -177,7 +177,7 @@ impl GcVoter {
             let job = match candidate.action {
                 GcAction::CompactCounter(base) if commits => Job::CompactCounter(base),
                 GcAction::CompactCounter(base) => {
-                    Job::VoteOnCompaction(Box::new(CounterCompactionVote {
+                    Job::VoteOnCompaction(Box::new(CompactionVoteRequest {
                         base: *base,
                         part_hash: candidate.digest,
                         is_first_vote: is_first,
@@ -195,7 +195,7 @@ impl GcVoter {
         while jobs.peek().is_some() {
             cx.batch_replica_jobs(|cx| {
                 for (record_key, job) in jobs.by_ref().take(cx.limits.keys_per_job_group()) {
-                    cx.submit_job_for(Caller::Gc(task), &record_key, job);
+                    cx.submit_replica_job_for(JobRequester::Gc(task), &record_key, job);
                 }
             });
         }
@@ -215,21 +215,21 @@ impl GcVoter {
         };
         match (&mut pending.work, done) {
             // The key counts as done only later, when `JobResult::Stored` reports that the change is on disk.
-            (VoterWork::Commit { gc_epoch, .. }, JobResult::GcStarted(before)) => {
+            (VoteOrCommitProgress::Commit { gc_epoch, .. }, JobResult::GcStarted(before)) => {
                 let version_set = &before.record.version_set;
-                return cx.out.event(Event::GarbageCollected {
+                return cx.out.emit_event(Event::GarbageCollected {
                     key: record_key.clone(),
                     gc_epoch: *gc_epoch,
                     is_purged: version_set.is_all_tombstones(),
                     state: Box::new(version_set.clone()),
                 });
             }
-            (VoterWork::Commit { done, .. }, JobResult::Stored { .. }) => *done += 1,
-            (VoterWork::Vote { agreed, .. }, JobResult::Stored { durable: true }) => {
+            (VoteOrCommitProgress::Commit { done, .. }, JobResult::Stored { .. }) => *done += 1,
+            (VoteOrCommitProgress::Vote { agreed, .. }, JobResult::Stored { durable: true }) => {
                 agreed.insert(record_key.clone());
             }
             (
-                VoterWork::Vote {
+                VoteOrCommitProgress::Vote {
                     proposed,
                     agreed,
                     min_gc_epoch,
@@ -240,7 +240,7 @@ impl GcVoter {
                 let at = proposed.binary_search_by(|proposed| proposed.record_key.cmp(record_key));
                 if at.is_ok_and(|at| agrees_to_gc(cx, &local_state, &proposed[at])) {
                     agreed.insert(record_key.clone());
-                    let of_key = |version_set| min_gc_epoch_for(cx, record_key, version_set);
+                    let of_key = |version_set| min_gc_epoch_to_purge(cx, record_key, version_set);
                     *min_gc_epoch =
                         (*min_gc_epoch).max(local_state.version_set().map_or(0, of_key));
                 }
@@ -263,7 +263,7 @@ impl GcVoter {
             return;
         };
         let body = match task.work {
-            VoterWork::Vote {
+            VoteOrCommitProgress::Vote {
                 slot,
                 proposed,
                 agreed,
@@ -281,7 +281,7 @@ impl GcVoter {
                     .map(|candidate| agreed.contains(&candidate.record_key))
                     .collect(),
             },
-            VoterWork::Commit { done, .. } => GcMessage::Committed { done },
+            VoteOrCommitProgress::Commit { done, .. } => GcMessage::Committed { done },
         };
         send(cx, task.from, task.rpc, body);
     }
@@ -334,7 +334,7 @@ fn agrees_to_gc(cx: &Cx<'_>, local_state: &LocalRecord, candidate: &Candidate) -
     };
     let epoch = cx.cluster.ring.epoch().get();
     !stored.record.has_pending_paxos_promise()
-        && min_gc_epoch_for(cx, &candidate.record_key, version_set) >> 32 <= epoch
+        && min_gc_epoch_to_purge(cx, &candidate.record_key, version_set) >> 32 <= epoch
         && is_eligible
         && !stored.record.suspect
         && digest(version_set) == candidate.digest
@@ -343,7 +343,7 @@ fn agrees_to_gc(cx: &Cx<'_>, local_state: &LocalRecord, candidate: &Candidate) -
 /// Returns the lowest GC epoch under which this key may be purged: the larger of its Paxos round and its
 /// version, or zero if it is not strongly consistent. The version is taken relative to the bucket's version
 /// floor, because a recreated key starts at floor plus GC epoch.
-fn min_gc_epoch_for(cx: &Cx<'_>, record_key: &RecordKey, version_set: &VersionSet) -> u64 {
+fn min_gc_epoch_to_purge(cx: &Cx<'_>, record_key: &RecordKey, version_set: &VersionSet) -> u64 {
     let floor = cx.cluster.catalogue.version_floor(record_key.bucket);
     let paxos_round = version_set
         .ballot()
@@ -354,7 +354,7 @@ fn min_gc_epoch_for(cx: &Cx<'_>, record_key: &RecordKey, version_set: &VersionSe
 }
 
 /// Whether this node can take part in garbage collection for an initiator with this ring epoch.
-pub(crate) fn readiness(cx: &Cx<'_>, epoch: RingEpoch, clean: bool) -> GcReadiness {
+pub(crate) fn local_gc_readiness(cx: &Cx<'_>, epoch: RingEpoch, clean: bool) -> GcReadiness {
     let config = &cx.cluster.config;
     let identity = cx.replica.identity();
     let named = config

@@ -13,12 +13,12 @@ use crate::{
         handoff::{HANDOFF_RECORDS_MAX, HandoffRecord},
         range_read::{PageExtra, RangePage, RangeReadPurpose, ReadRange, page_digest},
     },
-    model::key::successor,
+    model::key::next_store_key,
     replica::{OpHandle, merkle_hash::RecordHasher},
     runtime::{
         context::Cx, operation_table::Reply, resend_timer::ResendTimer, scatter_gather::Gather,
     },
-    storage::scan::{StoreRange, bucket_of, token_of},
+    storage::scan::{StoreRange, bucket_of_store_key, token_of_store_key},
 };
 
 /// The most records that an owner scans for one request. Its range may have more records than the batch.
@@ -84,24 +84,24 @@ impl DigestComparison {
             self.send_digest(cx, owner, records);
         }
         self.calls
-            .set_timer(cx, ResendTimer::new(cx.limits.replica_timeout_max / 2));
+            .start_resend_timer(cx, ResendTimer::new(cx.limits.replica_timeout_max / 2));
     }
 
     fn send_digest(&mut self, cx: &mut Cx<'_>, owner: NodeId, records: Vec<HashedRecord>) {
         let (Some(first), Some(last)) = (records.first(), records.last()) else {
             return;
         };
-        let bucket = bucket_of(&first.store_key);
+        let bucket = bucket_of_store_key(&first.store_key);
         let has_one_bucket = records
             .iter()
-            .all(|record| bucket_of(&record.store_key) == bucket);
+            .all(|record| bucket_of_store_key(&record.store_key) == bucket);
         let kind = RangeReadPurpose::Digest {
             expected: digest(&records),
             only_bucket: has_one_bucket.then_some(bucket),
         };
         let keys = StoreRange {
             start: first.store_key.clone(),
-            end: successor(&last.store_key),
+            end: next_store_key(&last.store_key),
         };
         self.calls
             .call(cx, owner, ReadRange::new(kind, keys, SCANNED_RECORDS_MAX));
@@ -110,7 +110,7 @@ impl DigestComparison {
 
     /// Handles an owner's reply. A rejection confirms nothing, so that owner is sent all its records.
     pub(super) fn on_reply(&mut self, cx: &mut Cx<'_>, reply: Reply) -> Option<ConfirmedRecords> {
-        let (owner, page) = self.calls.accept_reply(cx, reply)?;
+        let (owner, page) = self.calls.unpack_awaited_reply(cx, reply)?;
         self.calls.record_response(owner, ());
         let mut records = self.records.remove(&owner)?;
         let RangePage {
@@ -128,8 +128,11 @@ impl DigestComparison {
             // Skip the rest of the first partition: if the scan stopped there, sending is cheaper.
             if let Some(last_key) = last_key {
                 let partitions = cx.cluster.ring.partitions();
-                let partition =
-                    |key: &Bytes| partitions.partition_of_token(Token::new(token_of(key))).0;
+                let partition = |key: &Bytes| {
+                    partitions
+                        .partition_of_token(Token::new(token_of_store_key(key)))
+                        .0
+                };
                 let first = partition(&records.first()?.store_key);
                 let reached = records.partition_point(|record| {
                     record.store_key <= last_key || partition(&record.store_key) == first

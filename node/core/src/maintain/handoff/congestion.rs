@@ -11,7 +11,7 @@ use crate::{
 };
 
 /// Maximum number of batches in flight.
-const BATCHES_MAX: usize = 4;
+const BATCHES_IN_FLIGHT_MAX: usize = 4;
 
 /// The congestion window.
 #[derive(Debug)]
@@ -42,14 +42,14 @@ impl CongestionWindow {
     }
 
     /// How many records the next batch may have; at least 1.
-    pub(crate) fn records_max(&self, limits: &Limits) -> usize {
+    pub(crate) fn records_per_batch_max(&self, limits: &Limits) -> usize {
         self.records.min(limits.keys_per_job_group())
     }
 
     /// How many batches may be in flight. Only full-size batches are pipelined.
-    pub(crate) const fn batches_max(&self) -> usize {
+    pub(crate) const fn batches_in_flight_max(&self) -> usize {
         if self.records == HANDOFF_RECORDS_MAX {
-            BATCHES_MAX
+            BATCHES_IN_FLIGHT_MAX
         } else {
             1
         }

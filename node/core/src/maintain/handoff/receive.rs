@@ -13,13 +13,13 @@ use quorate_wire::Limit;
 
 use super::{CLEANUP_STEP_TIMEOUT, record_hash};
 use crate::{
-    effect::{internal_message::OperationNotice, observability_event::Event},
+    effect::{internal_message::LocalResultNotice, observability_event::Event},
     message::{
         Message, RpcId, TrafficClass, WriteAck,
         handoff::{HANDOFF_RECORDS_MAX, Handoff, HandoffReceipt, HandoffRecord},
     },
     model::versions::VersionVector,
-    replica::{Caller, Job, JobResult, LocalRecord, Merge, OpHandle, Rejection},
+    replica::{IncomingMerge, Job, JobRequester, JobResult, LocalRecord, OpHandle, Rejection},
     runtime::{
         context::Cx,
         operation_table::{Flow, Input, Operation, Operations},
@@ -28,7 +28,7 @@ use crate::{
 };
 
 /// Maximum number of batches that a node receives concurrently.
-const BATCHES_MAX: usize = 32;
+const CONCURRENT_BATCHES_MAX: usize = 32;
 
 /// Starts to merge a batch that `sender` hands off.
 pub(crate) fn begin(
@@ -40,7 +40,7 @@ pub(crate) fn begin(
 ) {
     let count = batch.records.len();
     if count > HANDOFF_RECORDS_MAX {
-        return cx.out.event(Event::CorruptMessage { from: sender });
+        return cx.out.emit_event(Event::CorruptMessage { from: sender });
     }
     let running = operations.handles_of_type::<ReceiveHandoffOp>();
     let is_same = |op: &mut ReceiveHandoffOp| op.sender == sender && op.id == id;
@@ -62,7 +62,7 @@ pub(crate) fn begin(
         stale_slots: BTreeSet::new(),
         deadline: cx.now.mono + CLEANUP_STEP_TIMEOUT,
     };
-    if running.len() >= BATCHES_MAX {
+    if running.len() >= CONCURRENT_BATCHES_MAX {
         op.reject_all(Limit::StoreQueueBytes);
     } else {
         cx.batch_replica_jobs(|cx| op.read_records_sent_as_hash(cx));
@@ -92,7 +92,11 @@ impl ReceiveHandoffOp {
     fn read_records_sent_as_hash(&mut self, cx: &mut Cx<'_>) {
         for (number, sent) in (0..).zip(&self.records) {
             if sent.hash.is_some() {
-                cx.submit_job_for(Caller::BulkItem(self.handle, number), &sent.key, Job::Read);
+                cx.submit_replica_job_for(
+                    JobRequester::BulkItem(self.handle, number),
+                    &sent.key,
+                    Job::Read,
+                );
                 self.pending_jobs += 1;
             }
         }
@@ -101,7 +105,7 @@ impl ReceiveHandoffOp {
     fn advance(&mut self, cx: &mut Cx<'_>) -> Flow {
         if self.pending_jobs == 0 && !self.is_merging {
             self.is_merging = true;
-            cx.batch_replica_jobs(|cx| self.merge(cx));
+            cx.batch_replica_jobs(|cx| self.merge_received_records(cx));
         }
         if self.pending_jobs > 0 {
             return self.wait_for_next_timeout();
@@ -126,7 +130,7 @@ impl ReceiveHandoffOp {
             .fill((WriteAck::Overloaded(limit), VersionVector::new()));
     }
 
-    fn merge(&mut self, cx: &mut Cx<'_>) {
+    fn merge_received_records(&mut self, cx: &mut Cx<'_>) {
         for ((number, sent), (verdict, _)) in (0..).zip(&mut self.records).zip(&mut self.verdicts) {
             if *verdict != WriteAck::Durable {
                 continue;
@@ -134,20 +138,24 @@ impl ReceiveHandoffOp {
             let record = std::mem::take(&mut sent.record);
             match format::decode(&sent.key, &record) {
                 Err(_) => {
-                    cx.out.event(Event::CorruptMessage { from: self.sender });
+                    cx.out
+                        .emit_event(Event::CorruptMessage { from: self.sender });
                     *verdict = failure_ack("the record was corrupt on arrival");
                 }
                 Ok(_) if !cx.cluster.is_owned_here(&sent.key) => {
                     *verdict = failure_ack("this node does not own the key");
                 }
                 Ok(decoded) => {
-                    let caller = Caller::BulkItem(self.handle, number);
-                    let job =
-                        Job::MergeSynced(Merge::from_peer_record(decoded, record, sent.gc_epoch));
-                    cx.submit_job_for(caller, &sent.key, job);
+                    let caller = JobRequester::BulkItem(self.handle, number);
+                    let job = Job::MergeSynced(IncomingMerge::from_peer_record(
+                        decoded,
+                        record,
+                        sent.gc_epoch,
+                    ));
+                    cx.submit_replica_job_for(caller, &sent.key, job);
                     // The receipt must carry the version vector that the merge stores, not the one that
                     // was sent.
-                    cx.submit_job_for(caller, &sent.key, Job::ReadLatest);
+                    cx.submit_replica_job_for(caller, &sent.key, Job::ReadLatest);
                     self.pending_jobs += 2;
                 }
             }
@@ -180,12 +188,12 @@ impl ReceiveHandoffOp {
                 WriteAck::Overloaded(Limit::GcEpoch)
             }
             JobResult::Rejected(Rejection::Limit(limit)) => {
-                cx.out.event(Event::Rejected { limit });
+                cx.out.emit_event(Event::Rejected { limit });
                 WriteAck::Overloaded(limit)
             }
             JobResult::Rejected(rejection) => {
                 if rejection == Rejection::EqualDotsDiffer {
-                    cx.out.event(Event::EqualDotsDiffer {
+                    cx.out.emit_event(Event::EqualDotsDiffer {
                         key: sent.key.clone(),
                         from: self.sender,
                     });
@@ -202,7 +210,7 @@ impl ReceiveHandoffOp {
 impl Operation for ReceiveHandoffOp {
     fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
         match input {
-            Input::Notice(OperationNotice::BulkItemDone(number, done)) => {
+            Input::Notice(LocalResultNotice::BulkItemDone(number, done)) => {
                 self.on_job_done(cx, number as usize, done);
                 self.advance(cx)
             }

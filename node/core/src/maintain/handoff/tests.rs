@@ -48,7 +48,7 @@ fn with_unowned_keys() -> (Fixture, ClusterConfig, Vec<String>) {
 
 fn take_batches(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, Vec<HandoffRecord>))> {
     fixture.reject_digest_requests();
-    fixture.take_sent(|message| match message {
+    fixture.take_sent_messages(|message| match message {
         Message::Handoff { id, request, .. } => Some((*id, request.records.clone())),
         _ => None,
     })
@@ -84,7 +84,7 @@ fn run_overloaded_owners(fixture: &mut Fixture) {
 fn former_owner(value: &str) -> Fixture {
     let (mut fixture, config, keys) = with_unowned_keys();
     for key in &keys {
-        fixture.store_raw(key, fixture.peer_record(key, value));
+        fixture.store_raw_record(key, fixture.record_written_by_peer(key, value));
     }
     fixture.adopt_config(&config);
     fixture
@@ -100,7 +100,7 @@ fn hand_off(
         let key = key.to_string();
         let mut sent = HandoffRecord {
             key: fixture.record_key(&key),
-            record: fixture.peer_record(&key, "value"),
+            record: fixture.record_written_by_peer(&key, "value"),
             hash: None,
             gc_epoch: GcEpoch::ZERO,
         };
@@ -123,7 +123,7 @@ fn hand_off(
 
 /// Takes the node's receipts, and returns for each record whether it is confirmed.
 fn take_confirmations(fixture: &mut Fixture) -> Vec<bool> {
-    let receipts = fixture.take_sent(|message| match message {
+    let receipts = fixture.take_sent_messages(|message| match message {
         Message::Receipt { reply, .. } => Some(reply.verdicts.clone()),
         _ => None,
     });
@@ -163,8 +163,8 @@ fn owner_stores_handoff_batch_in_one_write() {
 #[test]
 fn owner_confirms_hash_only_for_identical_record() {
     let mut fixture = Fixture::new(3);
-    fixture.store_raw("0", fixture.peer_record("0", "value"));
-    fixture.store_raw("1", fixture.peer_record("1", "other"));
+    fixture.store_raw_record("0", fixture.record_written_by_peer("0", "value"));
+    fixture.store_raw_record("1", fixture.record_written_by_peer("1", "other"));
     hand_off(&mut fixture, 0..3, |fixture, sent| {
         sent.hash = Some(record_hash(
             &fixture.node.shared.cluster,
@@ -191,7 +191,7 @@ fn cleanup_rescans_only_after_ring_change_even_if_missed() {
     let (mut fixture, config, keys) = with_unowned_keys();
     fixture.adopt_config(&config);
     // Only a scan would find this record.
-    fixture.store_raw(&keys[0], fixture.peer_record(&keys[0], "value"));
+    fixture.store_raw_record(&keys[0], fixture.record_written_by_peer(&keys[0], "value"));
     let next = |config: &ClusterConfig| config.with_data_dir_ids(&[], String::new());
     fixture.adopt_config(&next(&fixture.config()));
     fixture.adopt_config(&next(&next(&fixture.config())));
@@ -199,7 +199,7 @@ fn cleanup_rescans_only_after_ring_change_even_if_missed() {
     fixture.advance_ms(2_000);
     assert_eq!(fixture.take_handoffs(), []);
     let aborted = ring_change_config(&fixture.config(), &[1, 2, 3])
-        .abort_change(|_| quorate_ring::NodeUuid::ANY);
+        .abort_ring_change(|_| quorate_ring::NodeUuid::ANY);
     fixture.adopt_config(&aborted.unwrap());
     assert_eq!(fixture.take_handoffs().len(), 3);
 }
@@ -255,7 +255,7 @@ fn hints_reach_new_owners_despite_overload() {
             epoch: fixture.config().epoch,
             key: fixture.record_key(key),
             owner: node_id(5),
-            record: fixture.peer_record(key, "value"),
+            record: fixture.record_written_by_peer(key, "value"),
             gc_epoch: GcEpoch::ZERO,
         };
         fixture.receive(2, Message::Hint { id: RpcId(1), body });

@@ -12,14 +12,14 @@ use crate::{
         hint::{FetchHints, HintCounts, HintMessage, StoredHints},
     },
     model::{gc_epoch::GcEpoch, versions::VersionSet},
-    replica::{Caller, Job, JobResult, LocalRecord, Location, Merge},
+    replica::{IncomingMerge, Job, JobRequester, JobResult, LocalRecord, Location},
     runtime::{context::Cx, operation_table::Operations},
     storage::{RecordKey, format},
 };
 
 /// Maximum size of the hints in one response. All hints of a key have to fit, or a read cannot rely
 /// on the response.
-const LOOKUP_BYTES_MAX: usize = RESPONSE_BYTES_MAX / 2;
+const HINT_RESPONSE_BYTES_MAX: usize = RESPONSE_BYTES_MAX / 2;
 
 impl HintedHandoff {
     pub(crate) fn on_message(
@@ -52,7 +52,7 @@ impl HintedHandoff {
             }
             HintMessage::Count => {
                 let body = HintMessage::Counted(HintCounts {
-                    complete: cx.replica.hint_index().is_complete(),
+                    complete: cx.replica.hint_index().has_indexed_all_hints(),
                     by_owner: self.totals_by_owner(cx.cluster, cx.replica),
                 });
                 let message = Message::Hint { id, body };
@@ -73,7 +73,7 @@ impl HintedHandoff {
             id,
             pending_reads: owners.len(),
             bytes: 0,
-            complete: index.is_complete() && !is_overloaded,
+            complete: index.has_indexed_all_hints() && !is_overloaded,
             hints: Vec::new(),
             gc_epoch: cx.replica.gc_epoch(record_key.token),
         };
@@ -84,8 +84,8 @@ impl HintedHandoff {
         let number = self.lookups.last_id;
         self.lookups.pending.insert(number, lookup);
         for owner in owners {
-            let caller = Caller::HintLookup(number);
-            cx.submit_job_for(
+            let caller = JobRequester::HintLookup(number);
+            cx.submit_replica_job_for(
                 caller,
                 Location::hint_for_owner(record_key.clone(), owner),
                 Job::Read,
@@ -107,7 +107,7 @@ impl HintedHandoff {
         match (done, hint.hint_for) {
             (JobResult::Read(LocalRecord::Present(stored)), Some(owner)) => {
                 lookup.bytes += stored.bytes.len();
-                if lookup.bytes <= LOOKUP_BYTES_MAX {
+                if lookup.bytes <= HINT_RESPONSE_BYTES_MAX {
                     lookup.hints.push((owner, stored.bytes.clone()));
                 } else {
                     lookup.complete = false;
@@ -135,7 +135,7 @@ fn store_hint(
 ) {
     let verdict = match format::decode(&hint.key, record) {
         Err(_) => {
-            cx.out.event(Event::CorruptMessage { from });
+            cx.out.emit_event(Event::CorruptMessage { from });
             WriteAck::Failed("the record was corrupt on arrival".to_owned())
         }
         Ok(_) if hint.hint_for == Some(cx.cluster.me) => {
@@ -143,12 +143,16 @@ fn store_hint(
         }
         Ok(decoded) if cx.cluster.host_status.disk_low && !is_deleted(&decoded.version_set) => {
             let limit = Limit::DiskFull;
-            cx.out.event(Event::Rejected { limit });
+            cx.out.emit_event(Event::Rejected { limit });
             WriteAck::Overloaded(limit)
         }
         Ok(decoded) => {
-            let job = Job::Merge(Merge::from_peer_record(decoded, record.clone(), gc_epoch));
-            cx.submit_job_for(Caller::Peer(from, id), hint, job);
+            let job = Job::Merge(IncomingMerge::from_peer_record(
+                decoded,
+                record.clone(),
+                gc_epoch,
+            ));
+            cx.submit_replica_job_for(JobRequester::Peer(from, id), hint, job);
             return;
         }
     };

@@ -24,7 +24,7 @@ use crate::{
             tests::fixtures::{dot_allocator, put},
         },
     },
-    node::fixture::{Fixture, node_id, record, stable_config},
+    node::fixture::{Fixture, encoded_record, node_id, stable_config},
 };
 
 /// Returns a node that keeps a hint for `key`, and the replica that the hint is meant for.
@@ -34,14 +34,14 @@ fn hint_holder(key: &str) -> (Fixture, NodeId) {
     let owner = fixture.node.shared.cluster.owners(&record_key)[0];
     let body = HintMessage::Store {
         epoch: fixture.node.view().config().epoch,
-        record: fixture.peer_record(key, "kept"),
+        record: fixture.record_written_by_peer(key, "kept"),
         key: record_key,
         owner,
         gc_epoch: GcEpoch::ZERO,
     };
     let id = RpcId(1);
     fixture.receive(2, Message::Hint { id, body });
-    let stored = fixture.take_sent(|message| match message {
+    let stored = fixture.take_sent_messages(|message| match message {
         Message::Replicated { verdict, .. } => Some(verdict.clone()),
         _ => None,
     });
@@ -73,7 +73,7 @@ fn hint_count(fixture: &Fixture) -> usize {
     fixture
         .node
         .view()
-        .hints_held()
+        .stored_hint_totals()
         .expect("the index is complete")
         .0
 }
@@ -116,7 +116,7 @@ fn node_rejects_hint_for_itself() {
     let record_key = fixture.record_key(&key);
     let body = HintMessage::Store {
         epoch: fixture.node.view().config().epoch,
-        record: fixture.peer_record(&key, "kept"),
+        record: fixture.record_written_by_peer(&key, "kept"),
         key: record_key,
         owner: node_id(1),
         gc_epoch: GcEpoch::ZERO,
@@ -135,7 +135,7 @@ fn hint_updated_during_delivery_is_kept() {
     let newer = put(None, &mut dot_allocator(8), 8, &[], Some("newer"));
     let body = HintMessage::Store {
         epoch: fixture.config().epoch,
-        record: record(&record_key, newer),
+        record: encoded_record(&record_key, newer),
         key: record_key,
         owner,
         gc_epoch: GcEpoch::ZERO,
@@ -220,13 +220,13 @@ fn handoff_receipt_is_sent_once_durable() {
     let request = Handoff {
         records: vec![HandoffRecord {
             key: record_key,
-            record: fixture.peer_record(&key, "kept"),
+            record: fixture.record_written_by_peer(&key, "kept"),
             hash: None,
             gc_epoch: GcEpoch::ZERO,
         }],
     };
     let receipts = |fixture: &mut Fixture| {
-        fixture.take_sent(|message| match message {
+        fixture.take_sent_messages(|message| match message {
             Message::Receipt { reply, .. } => Some(reply.verdicts[0].clone()),
             _ => None,
         })
@@ -255,7 +255,7 @@ fn hint_lookup_returns_all_hints_of_key() {
     let record_key = fixture.record_key(&key);
     let body = HintMessage::Fetch(FetchHints { key: record_key });
     fixture.receive(3, Message::Hint { id: RpcId(1), body });
-    let responses = fixture.take_sent(|message| match message {
+    let responses = fixture.take_sent_messages(|message| match message {
         Message::Hint {
             body:
                 HintMessage::Fetched(StoredHints {
@@ -265,7 +265,7 @@ fn hint_lookup_returns_all_hints_of_key() {
         } => Some((*complete, hints.clone())),
         _ => None,
     });
-    let hinted = fixture.peer_record(&key, "kept");
+    let hinted = fixture.record_written_by_peer(&key, "kept");
     assert_eq!(responses, [(node_id(3), (true, vec![(owner, hinted)]))]);
 }
 
@@ -282,7 +282,7 @@ fn low_disk_accepts_only_delete_hints() {
         let version = put(None, &mut dot_allocator(9), 9, &[], value);
         let body = HintMessage::Store {
             epoch: fixture.config().epoch,
-            record: record(&record_key, version),
+            record: encoded_record(&record_key, version),
             key: record_key,
             owner: node_id(3),
             gc_epoch: GcEpoch::ZERO,
@@ -296,9 +296,9 @@ fn low_disk_accepts_only_delete_hints() {
 fn departed_node_with_hint_sends_no_clean_report() {
     let reports_clean = |mut fixture: Fixture| {
         fixture.adopt_config(&stable_config(&fixture.config(), &[2, 3, 4, 5]));
-        fixture.take_sent(|_| Some(()));
+        fixture.take_sent_messages(|_| Some(()));
         fixture.advance_ms(10_000);
-        let reports = fixture.take_sent(|message| match message {
+        let reports = fixture.take_sent_messages(|message| match message {
             Message::Ring {
                 message: RingMessage::ProgressReport(progress),
                 ..

@@ -26,10 +26,10 @@ use quorate_wire::{ConditionKind, LossReport, LostRange, NodeCondition};
 
 use self::{
     recoverable_ranges::{
-        Coverage, difference, filter_gaps, gaps_without_other_replica, intersection,
-        is_strong_bucket, read_replicas, union,
+        LostRangesByReplica, difference, filter_gaps, gaps_without_other_replica, intersection,
+        is_strong_bucket, replicas_serving_reads, union,
     },
-    suspect_records::{GapSweepOp, RECOVERY_POLL, RECOVERY_POLLS_MAX},
+    suspect_records::{RECOVERY_POLL_INTERVAL, RECOVERY_POLLS_MAX, SuspectRecordSweepOp},
 };
 use crate::{
     cluster::Cluster,
@@ -39,7 +39,7 @@ use crate::{
     maintain::{
         agreement::strong_version_floors::raise_version_floors,
         transfer::{
-            plan::{self, Transfer, TransferReason},
+            plan::{self, TokenRangePull, TransferReason},
             queue::TransferQueue,
         },
     },
@@ -51,7 +51,7 @@ use crate::{
     },
     storage::{
         BucketId, IoId,
-        lost_range::{Gap, GapChange, RecordLoss},
+        lost_range::{Gap, LostRangeChanges, RecordLossEvent},
     },
 };
 
@@ -64,7 +64,7 @@ const REPEATED_PULLS_MAX: u32 = 10;
 const EMPTY_PROBE_BUCKET: BucketId = BucketId(u64::MAX);
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum RefillStep {
+enum RefillPhase {
     #[default]
     Planning,
     Pulling,
@@ -78,8 +78,8 @@ enum RefillStep {
 
 /// Refetches the token ranges (gaps) that this node has lost to corruption.
 #[derive(Debug, Default)]
-pub(crate) struct Refill {
-    step: RefillStep,
+pub(crate) struct LostRangeRefill {
+    step: RefillPhase,
     /// The ring epoch and the gaps that `step` refers to. The refill restarts if either changes.
     planned_for: Option<(RingEpoch, Vec<Gap>)>,
     /// Whether the refill of these gaps has begun again after a slow sweep.
@@ -102,7 +102,7 @@ pub(crate) struct Refill {
     blocking_node: Option<NodeId>,
 }
 
-impl Refill {
+impl LostRangeRefill {
     /// Takes the next steps of the refill, and inherits the gaps of a ring change or a rebuild.
     pub(super) fn drive(
         &mut self,
@@ -110,28 +110,28 @@ impl Refill {
         operations: &mut Operations,
         queue: &mut TransferQueue,
     ) {
-        if is_storing_gaps(cx) {
+        if is_lost_range_write_pending(cx) {
             return;
         }
         let cluster = cx.cluster;
         self.restart_if_changed(cx, operations, queue);
-        self.inherit_source_gaps(cx, queue, TransferReason::RingChange);
-        self.inherit_source_gaps(cx, queue, TransferReason::Rebuild);
+        self.inherit_sources_lost_ranges(cx, queue, TransferReason::RingChange);
+        self.inherit_sources_lost_ranges(cx, queue, TransferReason::Rebuild);
         // A node that is not ready may not know all buckets yet, and would plan too few transfers.
         if cluster.gaps.is_empty()
             || cluster.config.phase != Phase::Stable
             || !cluster.ready
-            || is_storing_gaps(cx)
+            || is_lost_range_write_pending(cx)
             || self.needs_strong_loss_fence(cluster)
         {
             return;
         }
-        let is_probe = matches!(self.step, RefillStep::WaitingUntil(due) if due <= cx.now.mono);
-        if is_probe || self.step == RefillStep::Planning {
+        let is_probe = matches!(self.step, RefillPhase::WaitingUntil(due) if due <= cx.now.mono);
+        if is_probe || self.step == RefillPhase::Planning {
             self.step = if is_probe {
-                RefillStep::Probing
+                RefillPhase::Probing
             } else {
-                RefillStep::Pulling
+                RefillPhase::Pulling
             };
             queue.replace_plan(
                 cx,
@@ -140,25 +140,26 @@ impl Refill {
                 plan_transfers(cluster, is_probe),
             );
         }
-        if matches!(self.step, RefillStep::Pulling | RefillStep::Probing) {
+        if matches!(self.step, RefillPhase::Pulling | RefillPhase::Probing) {
             self.drive_transfers(cx, operations, queue);
         }
-        if let RefillStep::Sweeping(sweep, began) = self.step
-            && operations.get::<GapSweepOp>(sweep).is_none()
+        if let RefillPhase::Sweeping(sweep, began) = self.step
+            && operations.get::<SuspectRecordSweepOp>(sweep).is_none()
         {
-            self.step = RefillStep::Closing(cx.out.peek_io_id());
+            self.step = RefillPhase::Closing(cx.out.peek_io_id());
             // Recoveries may have timed out because another replica has lost the same keys meanwhile.
-            let may_have_timed_out = began + RECOVERY_POLL * RECOVERY_POLLS_MAX <= cx.now.mono;
+            let may_have_timed_out =
+                began + RECOVERY_POLL_INTERVAL * RECOVERY_POLLS_MAX <= cx.now.mono;
             if may_have_timed_out && !std::mem::replace(&mut self.has_repeated, true) {
                 self.restart(operations);
             }
         }
-        let RefillStep::Closing(complete_from) = self.step else {
+        let RefillPhase::Closing(complete_from) = self.step else {
             return;
         };
         // Keep the gaps until earlier scans end: only a gap shows that such a scan may lack records.
         if !cx.out.has_scan_older_than(complete_from) {
-            self.close_gaps(cx);
+            self.clear_resolved_lost_ranges(cx);
         }
     }
 
@@ -169,7 +170,7 @@ impl Refill {
     }
 
     fn restart(&mut self, operations: &mut Operations) {
-        if let RefillStep::Sweeping(sweep, _) = std::mem::take(&mut self.step) {
+        if let RefillPhase::Sweeping(sweep, _) = std::mem::take(&mut self.step) {
             operations.reschedule_or_remove(sweep, Flow::Finished);
         }
         self.uncovered = None;
@@ -211,11 +212,11 @@ impl Refill {
         // A range without another replica counts as lost immediately, even during a ring change.
         let lost = union(cluster, &self.lost, &gaps_without_other_replica(cluster));
         self.lost = difference(cluster, &lost, &self.refilled);
-        self.notify_replica_of_loss(cx, &lost);
+        self.apply_loss_to_local_replica(cx, &lost);
     }
 
     /// Lets the replica accept writes in `unrecoverable`, and vote in the gaps that are known to be covered.
-    fn notify_replica_of_loss(&self, cx: &mut Cx<'_>, unrecoverable: &[Gap]) {
+    fn apply_loss_to_local_replica(&self, cx: &mut Cx<'_>, unrecoverable: &[Gap]) {
         cx.replica
             .set_unrecoverable_ranges(without_strong_buckets(cx.cluster, unrecoverable));
         let uncertain = self.uncovered.as_ref().unwrap_or(&cx.cluster.gaps);
@@ -223,7 +224,7 @@ impl Refill {
     }
 
     /// Records as local gaps the ranges that no source had completely, and then lets the transfers complete.
-    fn inherit_source_gaps(
+    fn inherit_sources_lost_ranges(
         &mut self,
         cx: &mut Cx<'_>,
         queue: &mut TransferQueue,
@@ -245,14 +246,19 @@ impl Refill {
                 .catalogue
                 .placement(bucket)
                 .is_some_and(|placement| {
-                    reason.needs_token(&cluster.config, cluster.me, Token::new(token), placement)
+                    reason.needs_records_at_token(
+                        &cluster.config,
+                        cluster.me,
+                        Token::new(token),
+                        placement,
+                    )
                 })
         };
-        let coverage = Coverage::new(cx, reports);
+        let coverage = LostRangesByReplica::new(cx, reports);
         let uncovered = coverage.unrecoverable_gaps(is_pulled);
         let inherited = difference(cluster, &uncovered, &cluster.gaps);
         // Avoid inheriting a gap needlessly: in a strong bucket, gaps on two replicas count as data loss.
-        let may_be_needless = !inherited.is_empty() && coverage.has_starting_source();
+        let may_be_needless = !inherited.is_empty() && coverage.is_any_source_starting_up();
         if may_be_needless && self.repeated_pulls < REPEATED_PULLS_MAX {
             if self.next_pull_at <= Some(cx.now.mono) {
                 self.next_pull_at = Some(cx.now.mono + PROBE_INTERVAL);
@@ -264,19 +270,21 @@ impl Refill {
         if !inherited.is_empty() {
             self.known_gaps.extend(&inherited);
             let batch: Vec<_> = inherited.into_iter().map(Gap::put_marker).collect();
-            let change = GapChange::from_write_batch(&batch);
-            return cx.out.persist(batch, AfterPersistAction::Gaps(change));
+            let change = LostRangeChanges::from_write_batch(&batch);
+            return cx
+                .out
+                .persist_node_state(batch, AfterPersistAction::Gaps(change));
         }
         if is_moving {
             // An aborted change may have refilled a range that has been lost since.
             let earlier = difference(cluster, &self.refilled, &uncovered);
             self.refilled = union(cluster, &earlier, &coverage.recoverable_gaps(is_pulled));
         }
-        if !uncovered.is_empty() && !coverage.has_starting_source() {
+        if !uncovered.is_empty() && !coverage.is_any_source_starting_up() {
             self.lost = union(cluster, &self.lost, &uncovered);
-            self.notify_replica_of_loss(cx, &self.lost);
+            self.apply_loss_to_local_replica(cx, &self.lost);
         }
-        queue.on_gaps_inherited(reason);
+        queue.on_source_losses_recorded(reason);
     }
 
     fn drive_transfers(
@@ -290,22 +298,23 @@ impl Refill {
             queue.start_transfers(cx, operations, TransferReason::Refill);
             let sources = queue.remaining_sources(TransferReason::Refill);
             if let Some(&node) = sources.first()
-                && !sources.iter().any(|source| cluster.reaches(*source))
+                && !sources.iter().any(|source| cluster.can_reach(*source))
                 && self.blocking_node.replace(node) != Some(node)
             {
-                cx.out.event(Event::GapRefillBlocked { node });
+                cx.out.emit_event(Event::GapRefillBlocked { node });
             }
             return;
         };
         queue.cancel_plan(operations, TransferReason::Refill);
-        let coverage = Coverage::new(cx, reports);
-        let is_owned = |bucket, token| read_replicas(cluster, bucket, token).contains(&cluster.me);
+        let coverage = LostRangesByReplica::new(cx, reports);
+        let is_owned =
+            |bucket, token| replicas_serving_reads(cluster, bucket, token).contains(&cluster.me);
         let open = difference(cluster, &cluster.gaps, &self.refilled);
         let uncovered = intersection(cluster, &coverage.unrecoverable_gaps(is_owned), &open);
-        let is_provisional = !uncovered.is_empty() && coverage.has_starting_source();
+        let is_provisional = !uncovered.is_empty() && coverage.is_any_source_starting_up();
         if is_provisional || self.uncovered.as_ref() == Some(&uncovered) {
-            self.step = RefillStep::WaitingUntil(cx.now.mono + PROBE_INTERVAL);
-        } else if self.step == RefillStep::Probing {
+            self.step = RefillPhase::WaitingUntil(cx.now.mono + PROBE_INTERVAL);
+        } else if self.step == RefillPhase::Probing {
             self.restart(operations);
         } else {
             let formerly_lost = filter_gaps(cluster, &self.lost, &[], is_owned);
@@ -332,41 +341,41 @@ impl Refill {
         let fenced = union(cluster, &self.accepted_loss, &alone);
         let lost = without_strong_buckets(cluster, &[&self.lost, formerly_lost].concat());
         let ranges = union(cluster, &lost, &fenced);
-        self.notify_replica_of_loss(cx, &ranges);
+        self.apply_loss_to_local_replica(cx, &ranges);
         let covered = difference(cluster, &cluster.gaps, &[&self.lost[..], &ranges].concat());
         let to_recover = filter_gaps(cluster, &covered, &[], |bucket, token| {
             is_strong_bucket(cluster, Some(bucket))
-                && read_replicas(cluster, bucket, token).contains(&cluster.me)
+                && replicas_serving_reads(cluster, bucket, token).contains(&cluster.me)
         });
         self.step = if ranges.is_empty() && to_recover.is_empty() {
-            RefillStep::Closing(cx.out.peek_io_id())
+            RefillPhase::Closing(cx.out.peek_io_id())
         } else {
             let handle = cx.out.new_op_handle();
             let stays_open = difference(cluster, &self.lost, &self.accepted_loss);
             operations.register(
                 handle,
-                GapSweepOp::new(handle, ranges, to_recover, stays_open, cx.now.mono),
+                SuspectRecordSweepOp::new(handle, ranges, to_recover, stays_open, cx.now.mono),
             );
-            RefillStep::Sweeping(handle, cx.now.mono)
+            RefillPhase::Sweeping(handle, cx.now.mono)
         };
     }
 
     /// Replaces the stored gaps by the lost ranges that are not accepted. If the disk is full, the next call
     /// of `drive` tries again.
-    fn close_gaps(&mut self, cx: &mut Cx<'_>) {
+    fn clear_resolved_lost_ranges(&mut self, cx: &mut Cx<'_>) {
         let before: BTreeSet<Gap> = cx.cluster.gaps.iter().copied().collect();
         let after: BTreeSet<Gap> = difference(cx.cluster, &self.lost, &self.accepted_loss)
             .into_iter()
             .collect();
         let Some(&closed) = before.difference(&after).next() else {
-            self.step = RefillStep::WaitingUntil(cx.now.mono + PROBE_INTERVAL);
+            self.step = RefillPhase::WaitingUntil(cx.now.mono + PROBE_INTERVAL);
             return;
         };
         let removals = before.difference(&after).map(|gap| gap.delete_marker());
         let opens = after.difference(&before).map(|gap| gap.put_marker());
         let batch = removals.chain(opens).collect();
-        cx.out.emit_urgent(InternalEvent::ClearLossMarker(
-            RecordLoss::Gap(closed),
+        cx.out.emit_urgent_event(InternalEvent::ClearLossMarker(
+            RecordLossEvent::Gap(closed),
             batch,
         ));
         self.known_gaps.extend(after);
@@ -451,7 +460,7 @@ impl Refill {
     }
 }
 
-fn is_storing_gaps(cx: &Cx<'_>) -> bool {
+fn is_lost_range_write_pending(cx: &Cx<'_>) -> bool {
     cx.out
         .has_pending_store_write(|then| matches!(then, AfterPersistAction::Gaps(_)))
 }
@@ -465,7 +474,7 @@ fn without_strong_buckets(cluster: &Cluster, ranges: &[Gap]) -> Vec<Gap> {
 }
 
 /// Plans the transfers of each gap from the other replicas of its bucket.
-fn plan_transfers(cluster: &Cluster, is_probe: bool) -> Vec<Transfer> {
+fn plan_transfers(cluster: &Cluster, is_probe: bool) -> Vec<TokenRangePull> {
     let catalogue = &cluster.catalogue;
     let buckets: BTreeSet<_> = cluster.gaps.iter().map(|gap| gap.bucket).collect();
     let mut transfers = Vec::new();
@@ -476,7 +485,7 @@ fn plan_transfers(cluster: &Cluster, is_probe: bool) -> Vec<Transfer> {
         };
         let mut gaps = cluster.gaps.clone();
         gaps.retain(|gap| gap.bucket == bucket);
-        transfers.extend(plan::refill_transfers(
+        transfers.extend(plan::plan_lost_range_transfers(
             &cluster.config.ring,
             cluster.me,
             &placements,

@@ -14,14 +14,14 @@
 
 use std::time::Duration;
 
-use quorate_ring::{ClusterConfig, NodeUuid, Phase, Voter};
+use quorate_ring::{ClusterConfig, ConfigVoter, NodeUuid, Phase};
 
 use super::Rebalancer;
 use crate::{
     effect::observability_event::Event,
     maintain::{
         agreement::{ConfigAgreement, strong_version_floors::raise_version_floors},
-        data_directory::directory_state::DirectoryState,
+        data_directory::directory_state::DirectoryTrustState,
     },
     runtime::{context::Cx, operation_table::Operations},
 };
@@ -37,7 +37,7 @@ pub(crate) fn drive_rebuild(
     operations: &mut Operations,
     rebalancer: &mut Rebalancer,
     agreement: &mut ConfigAgreement,
-    directory: &mut DirectoryState,
+    directory: &mut DirectoryTrustState,
 ) {
     let config = &cx.cluster.config;
     if config.phase != Phase::Stable
@@ -51,13 +51,13 @@ pub(crate) fn drive_rebuild(
         return;
     };
     let identity = *cx.replica.identity();
-    let own = [Voter {
+    let own = [ConfigVoter {
         node: me,
         uuid: identity.uuid,
     }];
     if configured == identity.uuid {
         if identity.rebuilding {
-            cx.out.event(Event::Rebuilt);
+            cx.out.emit_event(Event::Rebuilt);
             directory.set_rebuilding(cx, false);
         }
         return rebalancer.cancel_rebuild(operations);
@@ -73,7 +73,7 @@ pub(crate) fn drive_rebuild(
             next = raise_version_floors(cx, next);
         }
         Some(next)
-    } else if cx.must_rebuild() {
+    } else if cx.must_rebuild_local_data() {
         let note = format!("{} is being rebuilt", cx.cluster.node_name(me));
         Some(raise_version_floors(
             cx,
@@ -93,16 +93,16 @@ pub(crate) fn drive_rebuild(
 fn config_with_initial_uuids(
     cx: &Cx<'_>,
     agreement: &mut ConfigAgreement,
-    directory: &DirectoryState,
+    directory: &DirectoryTrustState,
 ) -> Option<ClusterConfig> {
     let config = &cx.cluster.config;
     let mut voters = Vec::new();
     let mut delay = Duration::ZERO;
-    let is_unnamed = |voter: &&Voter| voter.uuid == NodeUuid::ANY;
-    for &Voter { node, .. } in config.voters.iter().filter(is_unnamed) {
+    let is_unnamed = |voter: &&ConfigVoter| voter.uuid == NodeUuid::ANY;
+    for &ConfigVoter { node, .. } in config.voters.iter().filter(is_unnamed) {
         let own = (node == cx.cluster.me).then(|| cx.replica.identity().uuid);
         match own.or_else(|| directory.member_uuid_if_never_changed(node)) {
-            Some(uuid) => voters.push(Voter { node, uuid }),
+            Some(uuid) => voters.push(ConfigVoter { node, uuid }),
             None => delay = INITIAL_MEMBERS_WAIT,
         }
     }

@@ -5,12 +5,12 @@
 
 use std::time::Duration;
 
-use quorate_ring::{NodeUuid, Phase, Voter};
+use quorate_ring::{ConfigVoter, NodeUuid, Phase};
 
 use crate::{
     maintain::{
         agreement::{ConfigAgreement, strong_version_floors::raise_version_floors},
-        data_directory::directory_state::DirectoryState,
+        data_directory::directory_state::DirectoryTrustState,
         ring_change_reports::ProgressReports,
         transfer::{plan::TransferReason, queue::TransferQueue},
     },
@@ -21,7 +21,7 @@ use crate::{
 pub(crate) fn propose_next_phase(
     cx: &mut Cx<'_>,
     agreement: &mut ConfigAgreement,
-    directory: &DirectoryState,
+    directory: &DirectoryTrustState,
     reports: &ProgressReports,
     transfers: &TransferQueue,
 ) {
@@ -31,14 +31,14 @@ pub(crate) fn propose_next_phase(
     }
     let replaced = joiners_with_new_directory(cx, reports);
     if replaced.is_empty() && !is_phase_done(cx, reports, transfers) {
-        return agreement.cancel_proposal_turn();
+        return agreement.reset_proposal_stagger();
     }
     if !agreement.is_turn_to_propose(cx, Duration::ZERO) {
         return;
     }
     let uuid = |node| reports.directory_uuid_of(cx, directory, node);
     // A member that loses its disk mid-change is not suspended, so new owners may lack its data.
-    let is_lost = |named: &Voter| {
+    let is_lost = |named: &ConfigVoter| {
         reports.participants().contains(&named.node) && uuid(named.node) != named.uuid
     };
     let mut directories = config.voters.iter().chain(&config.joining_or_leaving);
@@ -47,9 +47,9 @@ pub(crate) fn propose_next_phase(
     } else if config.phase == Phase::Moving {
         config.switch_reads_to_new_ring(uuid)
     } else if directories.any(is_lost) {
-        raise_version_floors(cx, config.complete_change(uuid))
+        raise_version_floors(cx, config.complete_ring_change(uuid))
     } else {
-        config.complete_change(uuid)
+        config.complete_ring_change(uuid)
     };
     agreement.propose(cx, &next, None);
 }
@@ -63,7 +63,7 @@ fn is_phase_done(cx: &Cx<'_>, reports: &ProgressReports, transfers: &TransferQue
             let own = transfers.progress(TransferReason::RingChange);
             return needs_no_data || own.done == own.total;
         }
-        let report = reports.latest_from(*node);
+        let report = reports.latest_report_from(*node);
         report.is_some_and(|report| needs_no_data || report.done == report.total)
     })
 }
@@ -73,19 +73,19 @@ fn is_phase_done(cx: &Cx<'_>, reports: &ProgressReports, transfers: &TransferQue
 /// The lost directory may have cast a Paxos vote for a write that reached the old owners only after the
 /// new directory had copied their records. So the new directory is recorded in a configuration of its
 /// own, which invalidates all open Paxos rounds and restarts the transfers.
-fn joiners_with_new_directory(cx: &Cx<'_>, reports: &ProgressReports) -> Vec<Voter> {
+fn joiners_with_new_directory(cx: &Cx<'_>, reports: &ProgressReports) -> Vec<ConfigVoter> {
     let config = &cx.cluster.config;
     let all = config.joining_or_leaving.iter();
     let joining = all.filter(|named| {
         config.phase == Phase::Moving && config.member_data_dir_id(named.node).is_none()
     });
-    let replaced = |named: &Voter| {
+    let replaced = |named: &ConfigVoter| {
         let uuid = if named.node == cx.cluster.me {
             cx.replica.identity().uuid
         } else {
-            NodeUuid::new(reports.latest_from(named.node)?.uuid)
+            NodeUuid::new(reports.latest_report_from(named.node)?.uuid)
         };
-        (uuid != named.uuid).then_some(Voter { uuid, ..*named })
+        (uuid != named.uuid).then_some(ConfigVoter { uuid, ..*named })
     };
     joining.filter_map(replaced).collect()
 }

@@ -11,7 +11,7 @@ mod data_movement;
 mod voting;
 
 use quorate_ring::{
-    Change, ClusterConfig, NodeId, NodeUuid, Phase, RingEpoch, StagedChanges, Voter,
+    Change, ClusterConfig, ConfigVoter, NodeId, NodeUuid, Phase, RingEpoch, StagedChanges,
 };
 use quorate_wire::{Response, RingRequest, StagedChange};
 
@@ -26,7 +26,7 @@ use crate::{
 
 /// Takes the ring messages that the node has sent, except for its periodic progress reports.
 fn take_ring_messages(fixture: &mut Fixture) -> Vec<(NodeId, RingMessage)> {
-    fixture.take_sent(|message| match message {
+    fixture.take_sent_messages(|message| match message {
         Message::Ring { message, .. } if !matches!(message, RingMessage::ProgressReport(_)) => {
             Some(message.clone())
         }
@@ -41,7 +41,7 @@ fn deliver(fixture: &mut Fixture, from: usize, message: RingMessage) {
 
 /// Takes the node's requests to other members to store the staged changes.
 fn take_stage_requests(fixture: &mut Fixture) -> Vec<(NodeId, RpcId)> {
-    fixture.take_sent(|message| match message {
+    fixture.take_sent_messages(|message| match message {
         Message::Ring {
             id,
             message: RingMessage::Staged(_),
@@ -360,7 +360,7 @@ fn second_suspension_raises_gc_epoch_despite_missed_config() {
         |config: &ClusterConfig| config.with_suspended_members(&[node_id(2)], "lost".to_owned());
     let first = lost(&fixture.config());
     fixture.adopt_config(&first);
-    let rebuilt = Voter {
+    let rebuilt = ConfigVoter {
         node: node_id(2),
         uuid: NodeUuid::new(7),
     };
@@ -376,7 +376,7 @@ fn idle_progress_reports_rotate_through_all_members() {
     let mut fixture = Fixture::new(5);
     fixture.advance_ms(10_000);
     let reports = |fixture: &mut Fixture| {
-        fixture.take_sent(|message| match message {
+        fixture.take_sent_messages(|message| match message {
             Message::Ring { message, .. } => {
                 matches!(message, RingMessage::ProgressReport(_)).then_some(())
             }
@@ -401,13 +401,13 @@ fn aborted_join_does_not_quarantine_records() {
         let mut joining =
             crate::node::fixture::ring_change_config(&fixture.config(), &[1, 2, 3, 4]);
         fixture.adopt_config(&joining);
-        fixture.store_raw("k", fixture.peer_record("k", "acknowledged"));
+        fixture.store_raw_record("k", fixture.record_written_by_peer("k", "acknowledged"));
         fixture.hold_disk_completions();
         if is_named_anew {
             joining = joining.with_data_dir_ids(&[], String::new());
             fixture.adopt_config(&joining);
         }
-        fixture.adopt_config(&joining.abort_change(|_| NodeUuid::ANY).unwrap());
+        fixture.adopt_config(&joining.abort_ring_change(|_| NodeUuid::ANY).unwrap());
         fixture.advance_ms(2_000);
         fixture.release_disk_completions();
         assert_eq!(fixture.quarantined_count(), 0);

@@ -23,7 +23,7 @@ use crate::{
     },
     maintain::handoff::{BATCH_BYTES, HandoffOp, congestion::CongestionWindow},
     message::handoff::{HANDOFF_RECORDS_MAX, HandoffRecord},
-    model::key::successor,
+    model::key::next_store_key,
     replica::{Location, OpHandle, absent_key_tracking::RangeWriteTracker},
     runtime::{
         background_throttle::{TIME_SHARE_FULL, TransferBatchStats},
@@ -33,10 +33,10 @@ use crate::{
     },
     serve::put,
     storage::{
-        Command, IoId, RecordKey, ScanBounds, Table, Unreadable, Write,
+        Command, IoId, RecordKey, ScanBounds, Table, UnreadableError, Write,
         cluster_state::META_CLEANUP_KEY,
         gc_epochs::{GcEpochs, slot_of_token},
-        scan::{StoreRange, token_of},
+        scan::{StoreRange, token_of_store_key},
         secondary_index,
     },
 };
@@ -52,12 +52,12 @@ const OVERLOAD_BACKOFF: Duration = Duration::from_millis(100);
 
 /// One pass of the cleanup.
 #[derive(Debug)]
-pub(crate) struct Cleanup {
+pub(crate) struct UnownedCleanupPass {
     /// The table that is being scanned: the records, and then the indexes.
     table: Table,
     /// The store key at which the next page begins; `None` after the last page.
     cursor: Option<Bytes>,
-    scan: Option<CleanupScan>,
+    scan: Option<PageScanInFlight>,
     /// The scanned records that wait to be handed off.
     backlog: VecDeque<HandoffRecord>,
     /// Tracks writes since the latest scan of records. It does not cover the records of earlier scans.
@@ -72,14 +72,14 @@ pub(crate) struct Cleanup {
 }
 
 #[derive(Debug)]
-struct CleanupScan {
+struct PageScanInFlight {
     io_id: IoId,
     started_at: Instant,
     /// This node's GC epochs when the scan began.
     gc_epochs: GcEpochs,
 }
 
-impl Cleanup {
+impl UnownedCleanupPass {
     pub(super) const fn new() -> Self {
         Self {
             table: Table::Objects,
@@ -106,13 +106,13 @@ impl Cleanup {
     /// Starts the next handoff, scan or pass, if the limits allow. Returns true when the cleanup is complete.
     pub(super) fn advance(&mut self, cx: &mut Cx<'_>, operations: &mut Operations) -> bool {
         self.paused_until.take_if(|until| *until <= cx.now.mono);
-        let is_waiting =
-            self.paused_until.is_some() || self.batches.len() >= self.window.batches_max();
+        let is_waiting = self.paused_until.is_some()
+            || self.batches.len() >= self.window.batches_in_flight_max();
         if is_waiting || cx.cluster.config.phase != Phase::Stable {
             return false;
         }
-        while !self.backlog.is_empty() && self.batches.len() < self.window.batches_max() {
-            self.start_batch(cx);
+        while !self.backlog.is_empty() && self.batches.len() < self.window.batches_in_flight_max() {
+            self.start_handoff_batch(cx);
         }
         if !self.backlog.is_empty() || self.scan.is_some() {
             return false;
@@ -149,7 +149,7 @@ impl Cleanup {
                     bounds,
                 },
             );
-            self.scan = Some(CleanupScan {
+            self.scan = Some(PageScanInFlight {
                 io_id,
                 started_at: cx.now.mono,
                 gc_epochs: cx.replica.gc_epochs.clone(),
@@ -175,7 +175,7 @@ impl Cleanup {
         true
     }
 
-    fn start_batch(&mut self, cx: &mut Cx<'_>) {
+    fn start_handoff_batch(&mut self, cx: &mut Cx<'_>) {
         assert_eq!(
             cx.cluster.config.phase,
             Phase::Stable,
@@ -183,7 +183,7 @@ impl Cleanup {
         );
         let mut batch = Vec::new();
         let mut bytes = 0;
-        while batch.len() < self.window.records_max(cx.limits)
+        while batch.len() < self.window.records_per_batch_max(cx.limits)
             && bytes < BATCH_BYTES
             && let Some(next) = self.backlog.pop_front()
         {
@@ -205,7 +205,7 @@ impl Cleanup {
         &mut self,
         cx: &mut Cx<'_>,
         io_id: IoId,
-        page: Result<Vec<(Bytes, Bytes)>, Unreadable>,
+        page: Result<Vec<(Bytes, Bytes)>, UnreadableError>,
         more: bool,
     ) {
         let Some(scan) = self.scan.take_if(|scan| scan.io_id == io_id) else {
@@ -215,7 +215,10 @@ impl Cleanup {
             self.must_repeat = true;
             return;
         };
-        self.cursor = page.last().filter(|_| more).map(|(key, _)| successor(key));
+        self.cursor = page
+            .last()
+            .filter(|_| more)
+            .map(|(key, _)| next_store_key(key));
         let now = cx.now.mono;
         let bytes: usize = page.iter().map(|(_, value)| value.len()).sum();
         let work = TransferBatchStats {
@@ -250,7 +253,7 @@ impl Cleanup {
                 let meter = self
                     .meter
                     .get_or_insert_with(|| ProgressMeter::new(now, 0, reached));
-                meter.advance(now, record.len() as u64, reached);
+                meter.record_progress(now, record.len() as u64, reached);
                 let gc_epoch = scan.gc_epochs.epoch_of_slot(slot_of_token(key.token));
                 self.backlog.push_back(HandoffRecord {
                     key,
@@ -304,7 +307,7 @@ impl Cleanup {
 /// Stores that the cleanup is complete for this epoch, so that a restart does not repeat it.
 pub(super) fn persist_cleanup_done(cx: &mut Cx<'_>) {
     let epoch = Bytes::copy_from_slice(&cx.cluster.config.epoch.get().to_le_bytes());
-    cx.out.persist(
+    cx.out.persist_node_state(
         vec![Write::put_meta(META_CLEANUP_KEY, epoch)],
         AfterPersistAction::Nothing,
     );
@@ -321,7 +324,7 @@ fn skip_owned_partitions(cx: &Cx<'_>, cursor: Bytes) -> Option<Bytes> {
         owners.any(|owners| !owners.contains(&cx.cluster.me))
     };
     let partitions = ring.partitions();
-    let current = partitions.partition_of_token(Token::new(token_of(&cursor)));
+    let current = partitions.partition_of_token(Token::new(token_of_store_key(&cursor)));
     let next = (current.0..partitions.count())
         .map(Partition)
         .find(is_foreign)?;

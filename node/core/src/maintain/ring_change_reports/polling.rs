@@ -23,9 +23,9 @@ use crate::{
 const POLL_RPC_ID: RpcId = RpcId(1);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a node keeps polling after an operator's request, because such requests are usually repeated.
-const OPERATOR_POLL_TIME: Duration = Duration::from_secs(3);
+const POLL_DURATION_AFTER_REQUEST: Duration = Duration::from_secs(3);
 /// During a ring change, this many voters poll. With two, the change continues if one is unreachable.
-const POLLING_VOTERS: usize = 2;
+const VOTERS_THAT_POLL: usize = 2;
 
 /// Schedules polls for progress reports, and holds the operator requests that wait for them.
 #[derive(Debug, Default)]
@@ -33,12 +33,12 @@ pub(crate) struct ProgressPoller {
     /// `None` if the next poll is due immediately.
     next_poll_at: Option<Instant>,
     for_operator_until: Option<Instant>,
-    waiting: Vec<WaitingRequest>,
+    waiting: Vec<RequestAwaitingReports>,
 }
 
 /// An operator's request that waits for reports.
 #[derive(Debug)]
-pub(crate) struct WaitingRequest {
+pub(crate) struct RequestAwaitingReports {
     pub(crate) origin: Origin,
     pub(crate) principal: Principal,
     pub(crate) request: WithTimeout<RingRequest>,
@@ -58,7 +58,7 @@ impl ProgressPoller {
         let voters = cluster.config.voters.iter().map(|voter| voter.node);
         let mut first = voters
             .filter(|node| cluster.is_up(*node))
-            .take(POLLING_VOTERS);
+            .take(VOTERS_THAT_POLL);
         let proposes =
             cluster.config.phase != Phase::Stable && first.any(|node| node == cluster.me);
         let is_for_operator = self.is_polling_for_operator(now);
@@ -98,7 +98,7 @@ impl ProgressPoller {
         let share_ms = request.timeout_ms / 4;
         request.timeout_ms -= share_ms;
         let wait = Duration::from_millis(share_ms.into()).min(cx.limits.status_wait);
-        self.waiting.push(WaitingRequest {
+        self.waiting.push(RequestAwaitingReports {
             origin,
             principal: principal.clone(),
             request,
@@ -119,7 +119,7 @@ impl ProgressPoller {
             self.poll_soon();
             reports.report_soon(now);
         }
-        self.for_operator_until = Some(now + OPERATOR_POLL_TIME);
+        self.for_operator_until = Some(now + POLL_DURATION_AFTER_REQUEST);
         lacks_reports(cx, reports)
     }
 
@@ -128,9 +128,10 @@ impl ProgressPoller {
         &mut self,
         cx: &Cx<'_>,
         reports: &ProgressReports,
-    ) -> Vec<WaitingRequest> {
+    ) -> Vec<RequestAwaitingReports> {
         let has_all = !self.waiting.is_empty() && !lacks_reports(cx, reports);
-        let is_ready = |waiting: &mut WaitingRequest| has_all || waiting.deadline <= cx.now.mono;
+        let is_ready =
+            |waiting: &mut RequestAwaitingReports| has_all || waiting.deadline <= cx.now.mono;
         self.waiting.extract_if(.., is_ready).collect()
     }
 
@@ -156,5 +157,5 @@ fn polled_members(cx: &Cx<'_>) -> Vec<NodeId> {
 fn lacks_reports(cx: &Cx<'_>, reports: &ProgressReports) -> bool {
     polled_members(cx)
         .iter()
-        .any(|node| reports.latest_from(*node).is_none())
+        .any(|node| reports.latest_report_from(*node).is_none())
 }

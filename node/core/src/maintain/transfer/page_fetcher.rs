@@ -13,7 +13,7 @@ use bytes::Bytes;
 use quorate_gossip::Instant;
 use quorate_ring::{NodeId, Placement};
 
-use super::{page_merger::TransferPage, plan::Transfer};
+use super::{apply_pages::TransferPage, plan::TokenRangePull};
 use crate::{
     effect::outbox::ScanPurpose,
     message::{
@@ -22,7 +22,7 @@ use crate::{
         },
         ring_change::StallCause,
     },
-    model::key::successor,
+    model::key::next_store_key,
     replica::{OpHandle, absent_key_tracking::RangeWriteTracker, merkle_hash::RecordHasher},
     runtime::{
         background_throttle::{TIME_SHARE_FULL, TransferBatchStats},
@@ -32,7 +32,7 @@ use crate::{
     },
     storage::{
         BucketId, Command, IoId, ScanBounds, ScanResult, Table,
-        scan::{StoreRange, bucket_of},
+        scan::{StoreRange, bucket_of_store_key},
     },
 };
 
@@ -57,7 +57,7 @@ struct LocallyScannedRange {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum FetchStep {
+enum PageFetchState {
     /// The next page may be fetched once the pause is over.
     Paused,
     Scanning(IoId),
@@ -76,7 +76,7 @@ pub(super) struct PageFetcher {
     unfetched: StoreRange,
     window: Option<LocallyScannedRange>,
     page_bytes: usize,
-    step: FetchStep,
+    step: PageFetchState,
     /// Why the last request brought no page.
     pub(super) failure: Option<StallCause>,
     /// When the work on the current page began.
@@ -89,7 +89,7 @@ impl PageFetcher {
     pub(super) fn new(
         cx: &Cx<'_>,
         handle: OpHandle,
-        range: Transfer,
+        range: TokenRangePull,
         keys: StoreRange,
         excluded: Vec<Placement>,
         page_bytes: usize,
@@ -103,7 +103,7 @@ impl PageFetcher {
             unfetched: keys,
             window: None,
             page_bytes,
-            step: FetchStep::Paused,
+            step: PageFetchState::Paused,
             failure: None,
             started_at: cx.now.mono,
             due_at: cx.now.mono,
@@ -117,9 +117,9 @@ impl PageFetcher {
 
     pub(super) const fn stall_cause(&self) -> StallCause {
         match self.step {
-            FetchStep::Paused => StallCause::Throttled,
-            FetchStep::Scanning(_) => StallCause::OwnDisk,
-            FetchStep::Requesting => StallCause::NoResponse,
+            PageFetchState::Paused => StallCause::Throttled,
+            PageFetchState::Scanning(_) => StallCause::OwnDisk,
+            PageFetchState::Requesting => StallCause::NoResponse,
         }
     }
 
@@ -128,14 +128,14 @@ impl PageFetcher {
         self.call.begin_next_round();
         self.unfetched = keys;
         self.window = None;
-        self.step = FetchStep::Paused;
+        self.step = PageFetchState::Paused;
         self.due_at = cx.now.mono + RETRY_DELAY;
     }
 
     /// Starts to fetch the next page, or repeats a step that has timed out. Call it at `due_at`.
     pub(super) fn fetch(&mut self, cx: &mut Cx<'_>) {
         let now = cx.now.mono;
-        if self.step == FetchStep::Requesting {
+        if self.step == PageFetchState::Requesting {
             self.failure = Some(StallCause::NoResponse);
             self.call.resend(cx);
             self.due_at = now + cx.limits.replica_timeout_max * 2;
@@ -148,11 +148,11 @@ impl PageFetcher {
         {
             self.request_page(cx);
         } else {
-            self.scan_own_page(cx);
+            self.scan_local_records(cx);
         }
     }
 
-    fn scan_own_page(&mut self, cx: &mut Cx<'_>) {
+    fn scan_local_records(&mut self, cx: &mut Cx<'_>) {
         let keys = self.unfetched.clone();
         let bounds = ScanBounds {
             only_bucket: self.bucket,
@@ -179,7 +179,7 @@ impl PageFetcher {
         };
         cx.out
             .queue_store_scan(ScanPurpose::ExistingRecords(self.handle), scan);
-        self.step = FetchStep::Scanning(io_id);
+        self.step = PageFetchState::Scanning(io_id);
         self.due_at = cx.now.mono + cx.limits.timeout_max;
     }
 
@@ -192,7 +192,7 @@ impl PageFetcher {
         more: bool,
     ) {
         // Ignore the result of an earlier scan, which began before writes to the range were tracked.
-        let is_awaited = self.step == FetchStep::Scanning(io_id);
+        let is_awaited = self.step == PageFetchState::Scanning(io_id);
         let Some(window) = self.window.as_mut().filter(|_| is_awaited) else {
             return;
         };
@@ -200,7 +200,7 @@ impl PageFetcher {
         let records = scanned.as_deref().ok();
         if let Some(records) = records.filter(|records| !(more && records.is_empty())) {
             if let Some((last, _)) = records.last().filter(|_| more) {
-                window.keys.end_before(successor(last));
+                window.keys.truncate_before_key(next_store_key(last));
             }
             cx.replica
                 .range_trackers
@@ -239,13 +239,13 @@ impl PageFetcher {
         let request = ReadRange::new(kind, window.keys.clone(), TRANSFER_PAGE_RECORDS);
         self.call.begin_next_round();
         self.call.call(cx, self.source, request);
-        self.step = FetchStep::Requesting;
+        self.step = PageFetchState::Requesting;
         self.due_at = cx.now.mono + cx.limits.replica_timeout_max * 2;
     }
 
     /// Returns the next page, if this reply has it.
     pub(super) fn on_reply(&mut self, cx: &mut Cx<'_>, reply: Reply) -> Option<TransferPage> {
-        let (_, page) = self.call.accept_reply(cx, reply)?;
+        let (_, page) = self.call.unpack_awaited_reply(cx, reply)?;
         self.failure = page.as_ref().err().map(stall_cause);
         let Ok(page) = page else {
             self.retry(cx, self.unfetched.clone());
@@ -256,8 +256,10 @@ impl PageFetcher {
 
     fn on_page(&mut self, cx: &mut Cx<'_>, mut page: RangePage) -> Option<TransferPage> {
         // The local scan skipped other buckets, so their keys would wrongly count as absent.
-        page.rows
-            .retain(|row| self.bucket.is_none_or(|only| only == bucket_of(&row.key)));
+        page.rows.retain(|row| {
+            self.bucket
+                .is_none_or(|only| only == bucket_of_store_key(&row.key))
+        });
         let bytes = page.size_bytes();
         let PageExtra::Transfer {
             gc_epochs,
@@ -271,7 +273,7 @@ impl PageFetcher {
         self.call.record_response(self.source, ());
         let mut covered = window.keys.clone();
         if let Some(stop) = &page.last_key {
-            covered.end_before(successor(stop).max(covered.start.clone()));
+            covered.truncate_before_key(next_store_key(stop).max(covered.start.clone()));
         }
         let compared = window
             .local_records
@@ -299,8 +301,8 @@ impl PageFetcher {
             Some(next) => self.unfetched.start = next.clone(),
             None => self.unfetched = StoreRange::empty(),
         }
-        self.resize_pages(cx, time_share);
-        self.step = FetchStep::Paused;
+        self.adapt_page_size(cx, time_share);
+        self.step = PageFetchState::Paused;
         self.due_at = cx.now.mono + cx.governor.pause_after_transfer(cx.now.mono, work);
         Some(TransferPage {
             rows: page.rows.into_iter(),
@@ -312,7 +314,7 @@ impl PageFetcher {
         })
     }
 
-    fn resize_pages(&mut self, cx: &Cx<'_>, source_share: u32) {
+    fn adapt_page_size(&mut self, cx: &Cx<'_>, source_share: u32) {
         let round_trip = cx.cluster.gossip.round_trip(self.source);
         let took = cx
             .now

@@ -26,7 +26,7 @@ pub(crate) enum TransferReason {
 
 impl TransferReason {
     /// True if `me` needs the records with this token and placement. A range holds those of all buckets.
-    pub(crate) fn needs_token(
+    pub(crate) fn needs_records_at_token(
         self,
         config: &ClusterConfig,
         me: NodeId,
@@ -42,7 +42,7 @@ impl TransferReason {
 
 /// The tokens `first..=last`, to be pulled from one node. The same placements are needed for all of them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Transfer {
+pub(crate) struct TokenRangePull {
     pub(crate) first: u64,
     pub(crate) last: u64,
     pub(crate) source: NodeId,
@@ -50,7 +50,7 @@ pub(crate) struct Transfer {
     pub(crate) bucket: Option<BucketId>,
 }
 
-impl Transfer {
+impl TokenRangePull {
     pub(super) const fn overlaps(self, other: Self) -> bool {
         self.first <= other.last && other.first <= self.last
     }
@@ -62,7 +62,7 @@ pub(crate) fn ring_change_transfers(
     config: &ClusterConfig,
     me: NodeId,
     placements: &[Placement],
-) -> Vec<Transfer> {
+) -> Vec<TokenRangePull> {
     let mut transfers = Vec::new();
     let (Some(old), Phase::Moving, Some(member)) =
         (&config.old_ring, config.phase, config.ring.member(me))
@@ -92,7 +92,7 @@ pub(crate) fn ring_change_transfers(
                 .any(|placement| old.owners(token, *placement).contains(source));
             (is_remote, is_owner)
         });
-        transfers.extend(sources.into_iter().map(|source| Transfer {
+        transfers.extend(sources.into_iter().map(|source| TokenRangePull {
             first,
             last,
             source,
@@ -152,7 +152,8 @@ fn must_pull(config: &ClusterConfig, me: NodeId, token: Token, placement: Placem
     let ring = &config.ring;
     let is_unaffected = config.old_ring.as_ref().is_some_and(|old| {
         let sizes = |ring: &'_ Ring| -> Vec<usize> {
-            let sites = ring.site_owners(ring.partitions().partition_of_token(token), placement);
+            let sites = ring
+                .partition_owners_by_site(ring.partitions().partition_of_token(token), placement);
             sites.map(|site| site.nodes.len()).collect()
         };
         old.owners(token, placement).contains(&me)
@@ -168,14 +169,14 @@ fn must_pull(config: &ClusterConfig, me: NodeId, token: Token, placement: Placem
 }
 
 /// Plans a rebuild: from each other member, all partitions that both own. Adjacent ones share a transfer.
-pub(crate) fn rebuild_transfers(
+pub(crate) fn plan_rebuild_transfers(
     ring: &Ring,
     me: NodeId,
     placements: &[Placement],
-) -> Vec<Transfer> {
+) -> Vec<TokenRangePull> {
     let count = ring.partitions().count();
     let joined_max = count.div_ceil(REBUILD_PARTS_MIN);
-    let mut transfers: Vec<Transfer> = Vec::new();
+    let mut transfers: Vec<TokenRangePull> = Vec::new();
     let owned = |partition| {
         placements
             .iter()
@@ -201,7 +202,7 @@ pub(crate) fn rebuild_transfers(
                 previous.last = last;
                 joined += 1;
             } else {
-                transfers.push(Transfer {
+                transfers.push(TokenRangePull {
                     first,
                     last,
                     source,
@@ -213,7 +214,7 @@ pub(crate) fn rebuild_transfers(
     }
     // The first source of a range sends nearly all of it, so order the sources by a hash to spread the load.
     let site = |node| ring.member(node).map(|member| &member.site);
-    transfers.sort_by_cached_key(|&Transfer { first, source, .. }| {
+    transfers.sort_by_cached_key(|&TokenRangePull { first, source, .. }| {
         let tiebreak = xxh3_64(&(first ^ source.get()).to_le_bytes());
         (site(source) != site(me), first, tiebreak)
     });
@@ -221,12 +222,12 @@ pub(crate) fn rebuild_transfers(
 }
 
 /// Plans a refill: the parts of a rebuild that lie within the gaps.
-pub(crate) fn refill_transfers(
+pub(crate) fn plan_lost_range_transfers(
     ring: &Ring,
     me: NodeId,
     placements: &[Placement],
     gaps: &[Gap],
-) -> Vec<Transfer> {
+) -> Vec<TokenRangePull> {
     // Join overlapping gaps, so that no token is pulled twice from one source.
     let mut gaps = gaps.to_vec();
     gaps.sort_unstable();
@@ -238,11 +239,11 @@ pub(crate) fn refill_transfers(
         overlaps
     });
     let mut transfers = Vec::new();
-    for whole in rebuild_transfers(ring, me, placements) {
+    for whole in plan_rebuild_transfers(ring, me, placements) {
         let within = gaps
             .iter()
             .filter(|gap| gap.overlaps(whole.first, whole.last));
-        transfers.extend(within.map(|gap| Transfer {
+        transfers.extend(within.map(|gap| TokenRangePull {
             first: whole.first.max(gap.first),
             last: whole.last.min(gap.last),
             source: whole.source,
@@ -264,7 +265,7 @@ mod tests {
         let members = ["n1", "n2", "n3"].map(member).to_vec();
         let ring = Ring::initial(members, PartitionCount::new(16).unwrap(), 1, 3).unwrap();
         let plan = |gaps: &[Gap]| {
-            refill_transfers(&ring, NodeId::from_name("n1"), &[Placement::new(3)], gaps)
+            plan_lost_range_transfers(&ring, NodeId::from_name("n1"), &[Placement::new(3)], gaps)
         };
         let overlapping = [Gap::new(5, 20), Gap::new(1, 9), Gap::new(6, 7)];
         assert_eq!(plan(&overlapping), plan(&[Gap::new(1, 20)]));
@@ -284,7 +285,7 @@ mod tests {
         let ring = ChangePlan::new(&config, &staged, Placement::new(3))
             .unwrap()
             .ring;
-        let moving = config.begin_change(ring, Vec::new(), String::new(), |_| NodeUuid::ANY);
+        let moving = config.begin_ring_change(ring, Vec::new(), String::new(), |_| NodeUuid::ANY);
         assert_eq!(
             ring_change_transfers(&moving, NodeId::from_name("n1"), &[Placement::new(3)]).len(),
             2 * 16

@@ -17,12 +17,12 @@ use quorate_gossip::Instant;
 use quorate_ring::{NodeId, NodeUuid, Placement};
 use xxhash_rust::xxh3::Xxh3;
 
-use super::plan::{Transfer, TransferReason};
+use super::plan::{TokenRangePull, TransferReason};
 use crate::{
     cluster::Cluster,
     message::{range_read::MissingRanges, ring_change::TransferStall},
     runtime::progress_meter::ProgressMeter,
-    storage::{RecordKey, scan::token_of, transfer_checkpoint::Checkpoint},
+    storage::{RecordKey, scan::token_of_store_key, transfer_checkpoint::Checkpoint},
 };
 
 /// The transfers of one ring change, rebuild or refill.
@@ -33,13 +33,13 @@ pub(super) struct TransferPlan {
     base_hash: u64,
     placements: Vec<Placement>,
     /// All transfers. The index of each is its number.
-    pub(super) transfers: Vec<Transfer>,
+    pub(super) transfers: Vec<TokenRangePull>,
     /// True if the plan has inherited cursors for which no checkpoint is stored yet.
     pub(super) lacks_checkpoint: bool,
     /// The directories that the configuration names for the sources.
     sources: BTreeMap<NodeId, NodeUuid>,
     /// The transfers that wait or run, by their number in the plan.
-    pub(super) unfinished: BTreeMap<u32, Transfer>,
+    pub(super) unfinished: BTreeMap<u32, TokenRangePull>,
     /// The store key at which each partly completed transfer resumes.
     pub(super) cursors: BTreeMap<u32, Bytes>,
     /// What the sources have reported missing, by the number of the transfer.
@@ -55,7 +55,11 @@ pub(super) struct TransferPlan {
 }
 
 impl TransferPlan {
-    pub(super) fn new(cluster: &Cluster, reason: TransferReason, transfers: Vec<Transfer>) -> Self {
+    pub(super) fn new(
+        cluster: &Cluster,
+        reason: TransferReason,
+        transfers: Vec<TokenRangePull>,
+    ) -> Self {
         let directory = |node| {
             cluster
                 .config
@@ -90,11 +94,11 @@ impl TransferPlan {
 
     /// Moves the cursor of a transfer to the store key `next`. `None` completes the transfer.
     pub(super) fn advance_cursor(&mut self, number: u32, next: Option<Bytes>) {
-        let Some(&Transfer { first, last, .. }) = self.unfinished.get(&number) else {
+        let Some(&TokenRangePull { first, last, .. }) = self.unfinished.get(&number) else {
             return;
         };
         let tokens_before =
-            |cursor: &Bytes| u128::from(token_of(cursor).clamp(first, last) - first);
+            |cursor: &Bytes| u128::from(token_of_store_key(cursor).clamp(first, last) - first);
         self.tokens_done -= self
             .cursors
             .remove(&number)
@@ -175,7 +179,7 @@ impl TransferPlan {
             .collect();
         for (
             number,
-            Transfer {
+            TokenRangePull {
                 first,
                 last,
                 source,
@@ -194,12 +198,14 @@ impl TransferPlan {
                     break;
                 }
                 if old.unfinished.contains_key(&earlier) {
-                    if let Some(cursor) =
-                        old.cursors.get(&earlier).filter(|at| first <= token_of(at))
+                    if let Some(cursor) = old
+                        .cursors
+                        .get(&earlier)
+                        .filter(|at| first <= token_of_store_key(at))
                     {
                         self.advance_cursor(
                             number,
-                            (token_of(cursor) <= last).then(|| cursor.clone()),
+                            (token_of_store_key(cursor) <= last).then(|| cursor.clone()),
                         );
                     }
                     break;
@@ -235,7 +241,7 @@ impl TransferPlan {
             return;
         }
         for (number, cursor) in &checkpoint.cursors {
-            if let Some(Transfer { source, .. }) = self.unfinished.get(number)
+            if let Some(TokenRangePull { source, .. }) = self.unfinished.get(number)
                 && directories.get(source) == self.sources.get(source)
             {
                 self.advance_cursor(*number, (!cursor.is_empty()).then(|| cursor.clone()));
@@ -254,7 +260,7 @@ fn hash_plan(
     cluster: &Cluster,
     reason: TransferReason,
     placements: &[Placement],
-    transfers: &[Transfer],
+    transfers: &[TokenRangePull],
 ) -> u64 {
     let config = &cluster.config;
     let mut hasher = Xxh3::new();

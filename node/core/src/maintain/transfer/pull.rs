@@ -17,20 +17,20 @@ use quorate_gossip::Instant;
 use quorate_ring::Token;
 
 use super::{
+    apply_pages::{FetchedPageApplier, PageApplyStatus, TransferPage},
     page_fetcher::{PageFetcher, RETRY_DELAY},
-    page_merger::{MergeStatus, PageMerger, TransferPage},
-    plan::{Transfer, TransferReason},
+    plan::{TokenRangePull, TransferReason},
 };
 use crate::{
     effect::{
-        internal_message::{InternalEvent, OperationNotice},
+        internal_message::{InternalEvent, LocalResultNotice},
         observability_event::{CoveragePoint, Event},
     },
     message::{Message, RpcId, TrafficClass, gc::GcMessage, ring_change::StallCause},
     replica::OpHandle,
     runtime::{
         context::Cx,
-        operation_table::{Flow, GcEpochSlots, Input, Operation, OperationFlags},
+        operation_table::{Flow, HeldGcEpochSlots, Input, Operation, OperationFlags},
     },
     storage::{RecordKey, scan::StoreRange},
 };
@@ -47,13 +47,13 @@ const TYPICAL_PAGE_TIME: Duration = Duration::from_millis(5);
 const LATENCY_FACTOR_MAX: u8 = 8;
 
 /// How many transfers may run at the same time.
-pub(crate) fn pulls_max(cx: &Cx<'_>) -> usize {
+pub(crate) fn concurrent_pulls_max(cx: &Cx<'_>) -> usize {
     CONCURRENT_PULLS_MIN * usize::from(latency_concurrency_factor(cx))
 }
 
 /// Returns the factor by which network latency raises the number of concurrent transfers.
 fn latency_concurrency_factor(cx: &Cx<'_>) -> u8 {
-    let pages = cx.cluster.gossip.round_trip_max().as_micros() / TYPICAL_PAGE_TIME.as_micros();
+    let pages = cx.cluster.gossip.longest_member_rtt().as_micros() / TYPICAL_PAGE_TIME.as_micros();
     u8::try_from(pages).map_or(LATENCY_FACTOR_MAX, |pages| {
         pages.clamp(1, LATENCY_FACTOR_MAX)
     })
@@ -66,7 +66,7 @@ pub(crate) struct PullOp {
     remaining: StoreRange,
     fetcher: PageFetcher,
     pages: VecDeque<TransferPage>,
-    merger: PageMerger,
+    merger: FetchedPageApplier,
     /// When to retry storing the first page's GC epochs; `None` unless they are being stored.
     gc_epoch_retry_at: Option<Instant>,
     next_timeout: Instant,
@@ -78,18 +78,19 @@ impl PullOp {
         cx: &mut Cx<'_>,
         handle: OpHandle,
         reason: TransferReason,
-        range: Transfer,
+        range: TokenRangePull,
         cursor: Option<Bytes>,
     ) -> Self {
         if cursor.is_some() {
-            cx.out.event(Event::Covered(CoveragePoint::TransferResumed));
+            cx.out
+                .emit_event(Event::Covered(CoveragePoint::TransferResumed));
         }
         let start = cursor.unwrap_or_else(|| RecordKey::token_lower_bound(range.first).store_key());
         let remaining = StoreRange::up_to_token_inclusive(start, range.last);
         let cluster = cx.cluster;
         let mut excluded = cluster.catalogue.distinct_placements();
         excluded.retain(|placement| {
-            !reason.needs_token(
+            !reason.needs_records_at_token(
                 &cluster.config,
                 cluster.me,
                 Token::new(range.first),
@@ -97,7 +98,7 @@ impl PullOp {
             )
         });
         // Start small, because the link may be slow: all transfers together request two full pages.
-        let page_bytes = (2 * cx.limits.transfer_page_bytes).div_ceil(pulls_max(cx));
+        let page_bytes = (2 * cx.limits.transfer_page_bytes).div_ceil(concurrent_pulls_max(cx));
         let mut fetcher =
             PageFetcher::new(cx, handle, range, remaining.clone(), excluded, page_bytes);
         fetcher.fetch(cx);
@@ -107,7 +108,7 @@ impl PullOp {
             next_timeout: fetcher.due_at,
             fetcher,
             pages: VecDeque::new(),
-            merger: PageMerger::new(cx, handle, range.source),
+            merger: FetchedPageApplier::new(cx, handle, range.source),
             gc_epoch_retry_at: None,
         }
     }
@@ -137,7 +138,7 @@ impl PullOp {
             // Finish only after the last page's pause, so that throttling also delays the next transfer.
             if is_fetched {
                 cx.out
-                    .emit_internal(InternalEvent::TransferDone(self.handle));
+                    .emit_internal_event(InternalEvent::TransferDone(self.handle));
                 return Flow::Finished;
             }
             self.fetcher.fetch(cx);
@@ -149,12 +150,12 @@ impl PullOp {
     fn store_pages(&mut self, cx: &mut Cx<'_>) {
         while let Some(page) = self.pages.front_mut() {
             match self.merger.submit_next_slice(cx, page) {
-                MergeStatus::Pending => return,
-                MergeStatus::Rejected => {
+                PageApplyStatus::Pending => return,
+                PageApplyStatus::Rejected => {
                     self.pages.clear();
                     return self.fetcher.retry(cx, self.remaining.clone());
                 }
-                MergeStatus::Complete => {}
+                PageApplyStatus::Complete => {}
             }
             page.gc_epochs
                 .retain(|slot, theirs| cx.replica.gc_epochs.epoch_of_slot(*slot) < *theirs);
@@ -172,7 +173,7 @@ impl PullOp {
             if let Some(next) = &page.next {
                 self.remaining.start = next.clone();
             }
-            cx.out.emit_internal(InternalEvent::PageStored {
+            cx.out.emit_internal_event(InternalEvent::PageStored {
                 transfer: self.handle,
                 bytes: page.bytes,
                 next_key: page.next.take(),
@@ -199,14 +200,14 @@ impl Operation for PullOp {
     fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
         match input {
             Input::Reply(reply) => self.pages.extend(self.fetcher.on_reply(cx, reply)),
-            Input::Notice(OperationNotice::ScanPage {
+            Input::Notice(LocalResultNotice::ScanPage {
                 io_id,
                 records,
                 more,
             }) => self
                 .fetcher
                 .on_local_page_scanned(cx, io_id, &records, more),
-            Input::Notice(OperationNotice::BulkItemDone(_, done)) => {
+            Input::Notice(LocalResultNotice::BulkItemDone(_, done)) => {
                 if !self.merger.on_job_done(&done) {
                     return self.wait_for_next_timeout();
                 }
@@ -227,7 +228,7 @@ impl Operation for PullOp {
 
     fn operation_flags(&self) -> OperationFlags {
         OperationFlags {
-            gc_slots: GcEpochSlots::All,
+            gc_slots: HeldGcEpochSlots::All,
             ..OperationFlags::default()
         }
     }

@@ -18,9 +18,9 @@ use quorate_ring::{NodeId, NodeUuid};
 use quorate_wire::JobProgress;
 
 use super::{
-    plan::{self, Transfer, TransferReason},
+    plan::{self, TokenRangePull, TransferReason},
     progress::TransferPlan,
-    pull::{PullOp, pulls_max},
+    pull::{PullOp, concurrent_pulls_max},
 };
 use crate::{
     cluster::Cluster,
@@ -41,7 +41,7 @@ use crate::{
 };
 
 /// A checkpoint is due after this many pages, or with the first page after this time.
-const CHECKPOINT_PAGES: usize = 16;
+const PAGES_PER_CHECKPOINT: usize = 16;
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a new plan reports no unreachable source. Members reject a new node until its join is staged,
 /// so it may still be reconnecting when the ring change begins.
@@ -64,7 +64,7 @@ pub(crate) struct TransferQueue {
 struct ActiveTransfer {
     reason: TransferReason,
     number: u32,
-    transfer: Transfer,
+    transfer: TokenRangePull,
 }
 
 /// How many transfers of a plan are complete.
@@ -120,7 +120,7 @@ impl TransferQueue {
         cx: &Cx<'_>,
         operations: &mut Operations,
         reason: TransferReason,
-        transfers: Vec<Transfer>,
+        transfers: Vec<TokenRangePull>,
     ) {
         let directory = cx.replica.identity().uuid;
         let mut plan = TransferPlan::new(cx.cluster, reason, transfers);
@@ -188,16 +188,16 @@ impl TransferQueue {
         };
         let running = self.running.values().map(|running| running.transfer);
         let mut active: Vec<_> = running
-            .filter(|transfer| cx.cluster.reaches(transfer.source))
+            .filter(|transfer| cx.cluster.can_reach(transfer.source))
             .collect();
-        let active_max = pulls_max(cx);
+        let active_max = concurrent_pulls_max(cx);
         for (&number, &transfer) in &plan.unfinished {
             if active.len() >= active_max {
                 break;
             }
             // A running transfer is skipped too: it overlaps itself.
             let is_busy = active.iter().any(|other| other.overlaps(transfer));
-            if is_busy || !cx.cluster.reaches(transfer.source) {
+            if is_busy || !cx.cluster.can_reach(transfer.source) {
                 continue;
             }
             let handle = cx.out.new_op_handle();
@@ -237,9 +237,9 @@ impl TransferQueue {
         }
         plan.advance_cursor(number, next);
         let millionths = plan.millionths_done();
-        plan.meter.advance(now, bytes, millionths);
+        plan.meter.record_progress(now, bytes, millionths);
         self.pages_since_checkpoint += 1;
-        let is_due = self.pages_since_checkpoint >= CHECKPOINT_PAGES
+        let is_due = self.pages_since_checkpoint >= PAGES_PER_CHECKPOINT
             || self.checkpoint_at + CHECKPOINT_INTERVAL <= now
             || plan.unfinished.is_empty();
         if is_due && reason != TransferReason::Refill {
@@ -248,7 +248,7 @@ impl TransferQueue {
             store_checkpoint(cx, plan);
             if !plan.cursors.is_empty() {
                 cx.out
-                    .event(Event::Covered(CoveragePoint::TransferCursorStored));
+                    .emit_event(Event::Covered(CoveragePoint::TransferCursorStored));
             }
         }
     }
@@ -267,11 +267,11 @@ impl TransferQueue {
     }
 
     /// Returns the ranges that a plan's sources reported missing. Available from when all pages are stored
-    /// until [`on_gaps_inherited`](Self::on_gaps_inherited).
+    /// until [`on_source_losses_recorded`](Self::on_source_losses_recorded).
     pub(crate) fn ranges_missing_at_sources(
         &self,
         reason: TransferReason,
-    ) -> Option<Vec<(Transfer, MissingRanges)>> {
+    ) -> Option<Vec<(TokenRangePull, MissingRanges)>> {
         let plan = self.plans.get(&reason)?;
         let reports = plan
             .missing
@@ -281,7 +281,7 @@ impl TransferQueue {
     }
 
     /// Lets a plan complete although its sources have reported gaps.
-    pub(crate) fn on_gaps_inherited(&mut self, reason: TransferReason) {
+    pub(crate) fn on_source_losses_recorded(&mut self, reason: TransferReason) {
         if let Some(plan) = self.plans.get_mut(&reason) {
             plan.has_inherited_gaps = true;
         }
@@ -313,7 +313,7 @@ impl TransferQueue {
         let Some(plan) = self.plans.get_mut(&TransferReason::RingChange) else {
             return;
         };
-        let is_affected = |transfer: Transfer| {
+        let is_affected = |transfer: TokenRangePull| {
             gaps.iter()
                 .any(|gap| gap.overlaps(transfer.first, transfer.last))
         };
@@ -350,14 +350,14 @@ impl TransferQueue {
     }
 
     /// Records what each plan without recent progress is waiting for.
-    pub(crate) fn update_stalls(&mut self, cluster: &Cluster, operations: &mut Operations) {
+    pub(crate) fn record_stall_causes(&mut self, cluster: &Cluster, operations: &mut Operations) {
         for (reason, plan) in self.plans.iter_mut() {
             plan.stall = None;
             if plan.unfinished.is_empty() || !plan.meter.is_stalled(cluster.now.mono) {
                 continue;
             }
             let mut sources = plan.unfinished.values().map(|transfer| transfer.source);
-            if let Some(source) = sources.find(|source| !cluster.reaches(*source)) {
+            if let Some(source) = sources.find(|source| !cluster.can_reach(*source)) {
                 let cause = StallCause::Unreachable;
                 plan.stall = Some(TransferStall { source, cause });
                 continue;
@@ -410,7 +410,7 @@ impl TransferQueue {
 fn store_checkpoint(cx: &mut Cx<'_>, plan: &mut TransferPlan) {
     plan.lacks_checkpoint = false;
     let checkpoint = plan.checkpoint(cx.cluster.me, cx.replica.identity().uuid);
-    cx.out.persist(
+    cx.out.persist_node_state(
         vec![checkpoint.to_store_write()],
         AfterPersistAction::Nothing,
     );

@@ -5,22 +5,22 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use quorate_ring::{NodeUuid, Placement, Voter};
+use quorate_ring::{ConfigVoter, NodeUuid, Placement};
 use quorate_wire::{BucketOptions, JobProgress};
 
 use super::plan::{self, TransferReason};
 use crate::{
     message::range_read::{PageExtra, PageRejection, RangeReadPurpose, ReadRange, Row},
     model::{
-        key::successor,
+        key::next_store_key,
         versions::tests::fixtures::{dot_allocator, put},
     },
     node::fixture::{
-        Fixture, node_id,
-        range_reads::{SentRead, row},
-        record, ring_change_config,
+        Fixture, encoded_record, node_id,
+        range_reads::{SentRangeRead, row},
+        ring_change_config,
     },
-    replica::{Caller, Job, Merge, absent_key_tracking::TRACKED_KEYS_MAX},
+    replica::{IncomingMerge, Job, JobRequester, absent_key_tracking::TRACKED_KEYS_MAX},
     storage::{
         Command, RecordKey, Table, Write,
         cluster_state::META_TRANSFER_CHECKPOINT_KEY,
@@ -49,7 +49,7 @@ fn row_by_writer(fixture: &Fixture, token: u64, writer: u8, value: &str) -> Row 
     let key = key(fixture, token);
     row(
         &key,
-        record(
+        encoded_record(
             &key,
             put(
                 None,
@@ -62,14 +62,14 @@ fn row_by_writer(fixture: &Fixture, token: u64, writer: u8, value: &str) -> Row 
     )
 }
 
-fn set_directory(fixture: &mut Fixture, voter: Voter) {
+fn set_directory(fixture: &mut Fixture, voter: ConfigVoter) {
     fixture.adopt_config(&fixture.config().with_data_dir_ids(&[voter], String::new()));
 }
 
 fn suspend(fixture: &mut Fixture) {
     set_directory(
         fixture,
-        Voter {
+        ConfigVoter {
             node: node_id(1),
             uuid: NodeUuid::new(99),
         },
@@ -82,19 +82,19 @@ fn suspend(fixture: &mut Fixture) {
 }
 
 /// Returns a node that is rebuilt, and its first request for the first range.
-fn start_rebuild() -> (Fixture, SentRead) {
+fn start_rebuild() -> (Fixture, SentRangeRead) {
     let mut fixture = Fixture::new(3);
     suspend(&mut fixture);
     let pull = next_pull(&mut fixture);
     (fixture, pull)
 }
 
-fn sent_pull(fixture: &mut Fixture) -> Option<SentRead> {
+fn sent_pull(fixture: &mut Fixture) -> Option<SentRangeRead> {
     let mut pulls = fixture.take_range_reads().into_iter();
     pulls.rfind(|pull| *pull.request.keys.token_range().start() < 2 * MID_TOKEN)
 }
 
-fn next_pull(fixture: &mut Fixture) -> SentRead {
+fn next_pull(fixture: &mut Fixture) -> SentRangeRead {
     let pull = (0..200).find_map(|_| {
         fixture.advance_ms(100);
         sent_pull(fixture)
@@ -103,13 +103,13 @@ fn next_pull(fixture: &mut Fixture) -> SentRead {
 }
 
 /// Makes the node scan its own records again.
-fn rescan(fixture: &mut Fixture, pull: &SentRead) -> SentRead {
+fn rescan(fixture: &mut Fixture, pull: &SentRangeRead) -> SentRangeRead {
     fixture.receive_peer_page(pull, Err(PageRejection::Busy));
     next_pull(fixture)
 }
 
 /// Responds with the source's versions of these keys, indicating that more pages follow.
-fn respond(fixture: &mut Fixture, pull: &SentRead, tokens: Range<u64>) {
+fn respond(fixture: &mut Fixture, pull: &SentRangeRead, tokens: Range<u64>) {
     let rows = tokens.map(|token| row_by_writer(fixture, token, SOURCE_WRITER, "theirs"));
     let mut page = fixture.page_with_current_gc_epochs(rows.collect());
     page.last_key = page.rows.last().map(|row| row.key.clone());
@@ -122,12 +122,12 @@ fn write(fixture: &mut Fixture, tokens: Range<u64>, value: &str) {
         let key = key(fixture, token);
         let bytes = row_by_writer(fixture, token, LOCAL_WRITER, value).record;
         let cx = &mut fixture.node.shared.cx();
-        let merge = Merge::from_peer_record(
+        let merge = IncomingMerge::from_peer_record(
             format::decode(&key, &bytes).unwrap(),
             bytes,
             cx.replica.gc_epoch(token),
         );
-        cx.submit_job_for(Caller::Nobody, &key, Job::Merge(merge));
+        cx.submit_replica_job_for(JobRequester::Nobody, &key, Job::Merge(merge));
     }
     fixture.advance_ms(300);
     fixture.node.shared.replica.clear_cache();
@@ -148,7 +148,11 @@ fn sibling_counts(fixture: &Fixture) -> Vec<usize> {
 }
 
 /// Calls [`respond`], and returns the number of point reads and record writes that this causes.
-fn count_store_io(fixture: &mut Fixture, pull: &SentRead, tokens: Range<u64>) -> (usize, usize) {
+fn count_store_io(
+    fixture: &mut Fixture,
+    pull: &SentRangeRead,
+    tokens: Range<u64>,
+) -> (usize, usize) {
     fixture.store_log = Some(Vec::new());
     respond(fixture, pull, tokens);
     let (mut reads, mut batches) = (0, 0);
@@ -184,7 +188,10 @@ fn transfer_batch_stores_merkle_leaf_hash() {
     assert!(items.any(|item| matches!(item, TreeRow::Leaf(0, hashes) if !hashes.is_empty())));
     let records = fixture.table_contents(Table::Objects);
     assert_eq!(
-        fixture.node.view().audit_stored_tree(&records, stored),
+        fixture
+            .node
+            .view()
+            .audit_stored_merkle_tree(&records, stored),
         None
     );
 }
@@ -282,9 +289,12 @@ fn key_written_during_scan_is_not_assumed_absent() {
         .range_trackers
         .on_range_scanned(&tracker, &StoreRange::default(), &[]);
     assert_eq!(
-        keys.map(|key| replica
-            .range_trackers
-            .prove_absent(&tracker, &[], &key, &key.store_key())),
+        keys.map(|key| replica.range_trackers.is_certainly_absent(
+            &tracker,
+            &[],
+            &key,
+            &key.store_key()
+        )),
         [true, false]
     );
 }
@@ -321,7 +331,7 @@ fn keys_are_not_assumed_absent_after_tracker_overflow() {
 #[test]
 fn keys_in_lost_range_are_not_assumed_absent() {
     let (mut fixture, pull) = start_rebuild();
-    fixture.node.handle_lost_ranges(vec![Gap {
+    fixture.node.handle_lost_token_ranges(vec![Gap {
         first: 2,
         last: 2,
         bucket: None,
@@ -365,7 +375,7 @@ fn progress(fixture: &Fixture) -> (u64, u32) {
 }
 
 /// Handles every pull with `respond` until the transfers count as stalled, and returns the node's report.
-fn stall_report(fixture: &mut Fixture, respond: impl Fn(&mut Fixture, &SentRead)) -> String {
+fn stall_report(fixture: &mut Fixture, respond: impl Fn(&mut Fixture, &SentRangeRead)) -> String {
     for _ in 0..80 {
         fixture.advance_ms(100);
         for pull in fixture.take_range_reads() {
@@ -412,14 +422,14 @@ fn stalled_rebuild_reports_cause_and_no_eta() {
 }
 
 /// Returns a node that has stored half of the first range and a checkpoint, and its next request.
-fn start_partial_rebuild() -> (Fixture, SentRead) {
+fn start_partial_rebuild() -> (Fixture, SentRangeRead) {
     let (mut fixture, pull) = start_rebuild();
     fixture.advance_ms(1_000);
     respond(&mut fixture, &pull, MID_TOKEN..MID_TOKEN + 1);
     let pull = next_pull(&mut fixture);
     assert_eq!(
         pull.request.keys.start,
-        successor(&key(&fixture, MID_TOKEN).store_key())
+        next_store_key(&key(&fixture, MID_TOKEN).store_key())
     );
     (fixture, pull)
 }
@@ -463,7 +473,7 @@ fn transfer_restarts_when_source_directory_changes() {
     let (mut fixture, pull) = start_partial_rebuild();
     set_directory(
         &mut fixture,
-        Voter {
+        ConfigVoter {
             node: pull.to,
             uuid: NodeUuid::new(77),
         },
@@ -528,7 +538,7 @@ fn rebuild_resumes_without_gaps_after_placement_is_dropped() {
     fixture.sent.clear();
     fixture.restart();
     fixture.advance_ms(300);
-    let pulled = fixture.serve_transfers(&[]);
+    let pulled = fixture.reply_to_transfer_requests(&[]);
     assert!(
         pulled.contains(&(slow.unwrap(), 7..=2 * MID_TOKEN - 1)),
         "{pulled:?}"
@@ -568,7 +578,7 @@ fn ring_change_resumes_exactly_after_bucket_drop_and_restart() {
     fixture.sent.clear();
     fixture.restart();
     fixture.advance_ms(300);
-    let pulled = fixture.serve_transfers(&[]);
+    let pulled = fixture.reply_to_transfer_requests(&[]);
     assert!(pulled.iter().all(|range| missing.contains(range)));
     assert!(missing.iter().all(|range| pulled.contains(range)));
 }

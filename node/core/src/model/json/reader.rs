@@ -28,10 +28,10 @@ const DUPLICATE_FIELD_ERROR: &str = "a field name is repeated";
 /// The reason why a document or patch is invalid, and the position of the error.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct BadDocument(String);
+pub struct DocumentParseError(String);
 
-impl From<BadDocument> for ErrorBody {
-    fn from(error: BadDocument) -> Self {
+impl From<DocumentParseError> for ErrorBody {
+    fn from(error: DocumentParseError) -> Self {
         Self::new(ErrorCode::InvalidArgument, error.to_string()).not_applied()
     }
 }
@@ -42,15 +42,18 @@ impl From<BadDocument> for ErrorBody {
 ///
 /// If the text is not a JSON object, repeats a name within one object, or exceeds [`DEPTH_MAX`],
 /// [`FIELDS_MAX`] or [`NAME_BYTES_MAX`]. The caller limits its size.
-pub fn parse(text: &Bytes) -> Result<Object, BadDocument> {
-    parse_with_limit(text, FIELDS_MAX)
+pub fn parse(text: &Bytes) -> Result<Object, DocumentParseError> {
+    parse_with_field_limit(text, FIELDS_MAX)
 }
 
 /// Like [`parse`], but allows `fields_max` fields instead of [`FIELDS_MAX`].
-pub fn parse_with_limit(text: &Bytes, fields_max: usize) -> Result<Object, BadDocument> {
+pub fn parse_with_field_limit(
+    text: &Bytes,
+    fields_max: usize,
+) -> Result<Object, DocumentParseError> {
     let unicode = str::from_utf8(text).map_err(|error| {
         let byte = error.valid_up_to() + 1;
-        BadDocument(format!(
+        DocumentParseError(format!(
             "the value is not JSON: invalid UTF-8 at byte {byte}"
         ))
     })?;
@@ -75,7 +78,7 @@ pub fn parse_with_limit(text: &Bytes, fields_max: usize) -> Result<Object, BadDo
                 Some(b'n') => "null",
                 _ => "a number",
             };
-            Err(BadDocument(format!(
+            Err(DocumentParseError(format!(
                 "the value is {kind}, not a JSON object"
             )))
         }
@@ -127,20 +130,20 @@ impl Reader<'_> {
     }
 
     /// Appends a closing bracket to `array_text`, replacing any trailing comma.
-    fn close_container(&mut self, bracket: u8) {
+    fn append_closing_bracket(&mut self, bracket: u8) {
         self.array_text.pop_if(|last| *last == b',');
         self.array_text.push(bracket);
         self.depth -= 1;
     }
 
-    fn describe_error(&self, error: &serde_json::Error) -> BadDocument {
+    fn describe_error(&self, error: &serde_json::Error) -> DocumentParseError {
         let prefix = if error.is_data() {
             ""
         } else {
             "the value is not JSON: "
         };
         let place = json_pointer(self.error_path.iter().rev());
-        BadDocument(if place.is_empty() {
+        DocumentParseError(if place.is_empty() {
             format!("{prefix}{error}")
         } else {
             // Truncate the path, so that long field names cannot bloat the message.
@@ -216,7 +219,7 @@ impl<'a> Visitor<'a> for TreeBuilder<'_, 'a> {
     }
 
     fn visit_seq<A: SeqAccess<'a>>(self, elements: A) -> Result<Json, A::Error> {
-        ArrayCopier(self.0).visit_seq(elements)?;
+        ArrayTextCopier(self.0).visit_seq(elements)?;
         Ok(Json::Leaf(
             mem::take(&mut self.0.array_text).into_boxed_slice().into(),
         ))
@@ -224,9 +227,9 @@ impl<'a> Visitor<'a> for TreeBuilder<'_, 'a> {
 }
 
 /// Checks an array or a value within one, and appends it to `Reader::array_text`.
-struct ArrayCopier<'r, 'a>(&'r mut Reader<'a>);
+struct ArrayTextCopier<'r, 'a>(&'r mut Reader<'a>);
 
-impl<'a> DeserializeSeed<'a> for ArrayCopier<'_, 'a> {
+impl<'a> DeserializeSeed<'a> for ArrayTextCopier<'_, 'a> {
     type Value = ();
 
     fn deserialize<D: Deserializer<'a>>(self, parser: D) -> Result<(), D::Error> {
@@ -239,7 +242,7 @@ impl<'a> DeserializeSeed<'a> for ArrayCopier<'_, 'a> {
     }
 }
 
-impl<'a> Visitor<'a> for ArrayCopier<'_, 'a> {
+impl<'a> Visitor<'a> for ArrayTextCopier<'_, 'a> {
     type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -257,14 +260,14 @@ impl<'a> Visitor<'a> for ArrayCopier<'_, 'a> {
             reader.array_text.push(b':');
             let name = unescape_name::<A::Error>(quoted)?;
             let copied = if names.insert(name.clone()) {
-                fields.next_value_seed(ArrayCopier(reader))
+                fields.next_value_seed(ArrayTextCopier(reader))
             } else {
                 Err(Error::custom(DUPLICATE_FIELD_ERROR))
             };
             copied.inspect_err(|_| reader.error_path.push(name.into_owned()))?;
             reader.array_text.push(b',');
         }
-        reader.close_container(b'}');
+        reader.append_closing_bracket(b'}');
         Ok(())
     }
 
@@ -273,13 +276,13 @@ impl<'a> Visitor<'a> for ArrayCopier<'_, 'a> {
         reader.increase_depth::<A::Error>()?;
         reader.array_text.push(b'[');
         for index in 0_usize.. {
-            let copied = elements.next_element_seed(ArrayCopier(reader));
+            let copied = elements.next_element_seed(ArrayTextCopier(reader));
             match copied.inspect_err(|_| reader.error_path.push(index.to_string()))? {
                 Some(()) => reader.array_text.push(b','),
                 None => break,
             }
         }
-        reader.close_container(b']');
+        reader.append_closing_bracket(b']');
         Ok(())
     }
 }

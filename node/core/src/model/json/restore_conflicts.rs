@@ -46,7 +46,7 @@ pub fn conflicts_to_documents(conflicts: &Conflicts) -> Result<Vec<Bytes>, Error
     }
     let layers: Vec<_> = layers.iter().map(tree::render).collect();
     for layer in &layers {
-        reader::parse_with_limit(layer, usize::MAX)?;
+        reader::parse_with_field_limit(layer, usize::MAX)?;
     }
     Ok(layers)
 }

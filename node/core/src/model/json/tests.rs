@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::*;
 
-fn read(text: &str) -> Result<Object, BadDocument> {
+fn read(text: &str) -> Result<Object, DocumentParseError> {
     parse(&Bytes::copy_from_slice(text.as_bytes()))
 }
 

@@ -78,7 +78,7 @@ fn write_object(out: &mut Vec<u8>, object: &Object) {
         if position > 0 {
             out.push(b',');
         }
-        write_name(out, name);
+        write_quoted_field_name(out, name);
         out.push(b':');
         value.write(out);
     }
@@ -87,7 +87,7 @@ fn write_object(out: &mut Vec<u8>, object: &Object) {
 
 /// Appends a name as a JSON string.
 #[expect(clippy::missing_panics_doc, reason = "writing to a vector cannot fail")]
-pub fn write_name(out: &mut Vec<u8>, name: &str) {
+pub fn write_quoted_field_name(out: &mut Vec<u8>, name: &str) {
     serde_json::to_writer(out, name).expect("writing to a vector cannot fail");
 }
 

@@ -122,7 +122,7 @@ proptest! {
         prop_assert_eq!(quorum.votes_missing(in_set(agreed)) == 0, is_met);
         prop_assert_eq!(quorum.can_be_met(in_set(!agreed)), is_met);
         prop_assert!(quorum.fallbacks_needed(in_set(agreed)) <= quorum.votes_missing(in_set(agreed)));
-        let chosen = quorum.shortest_quorum(nodes(agreed));
+        let chosen = quorum.shortest_prefix_with_quorum(nodes(agreed));
         prop_assert_eq!(quorum.is_met(|node| chosen.contains(&node)), is_met);
         let all = quorum.with_threshold(Threshold::All).is_met(in_set(agreed));
         prop_assert_eq!(quorum.missing_voters(in_set(agreed)).next().is_none(), all);
@@ -164,7 +164,7 @@ fn joint_quorum_caps_threshold_per_ring() {
         .unwrap();
     assert_eq!((shortfall.owners.len(), shortfall.needed), (3, 2));
     assert!(growing.is_met(in_set(0b011)) && !growing.is_met(in_set(0b110)));
-    assert_eq!(growing.primary_votes(in_set(0b011)), 2);
+    assert_eq!(growing.count_primary_votes(in_set(0b011)), 2);
     assert_eq!(growing.voters().count(), 3);
 }
 

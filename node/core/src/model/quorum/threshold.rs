@@ -24,7 +24,7 @@ pub enum Threshold {
         /// PR or PW. Only the owners themselves count.
         primaries: u8,
         /// Set if a number comes from the bucket's settings, and so is scaled to each site's replica count.
-        inherited: Option<InheritedFromBucket>,
+        inherited: Option<BucketDefaultsUsed>,
     },
     /// The smallest read quorum that overlaps every majority and every write quorum of size W.
     Overlapping {
@@ -43,7 +43,7 @@ pub enum Threshold {
 
 /// Records which numbers of a threshold were omitted by the request, and come from the bucket's settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct InheritedFromBucket {
+pub struct BucketDefaultsUsed {
     settings: QuorumSettings,
     is_read: bool,
     inherits_total: bool,
@@ -89,7 +89,7 @@ impl QuorumSettings {
         if n == self.n {
             return self;
         }
-        let scale = |quorum| rescale(quorum, self.n, n);
+        let scale = |quorum| scale_quorum_to_replicas(quorum, self.n, n);
         let scale_read = |read: u8| {
             let writes = [self.w, self.pw].into_iter();
             let overlapped = writes.filter(|write| read > self.n.saturating_sub(*write));
@@ -119,7 +119,7 @@ impl fmt::Display for QuorumSettings {
 
 /// Scales a quorum from `from` replicas to `to` replicas. A majority stays a majority. A quorum of all
 /// replicas stays one of all replicas if `from` is at least 3.
-fn rescale(quorum: u8, from: u8, to: u8) -> u8 {
+fn scale_quorum_to_replicas(quorum: u8, from: u8, to: u8) -> u8 {
     match quorum {
         _ if from == 0 || from == to => quorum,
         _ if quorum == from / 2 + 1 => to / 2 + 1,
@@ -162,19 +162,19 @@ impl Threshold {
         let own = Self::Count {
             total: total.unwrap_or(0),
             primaries: primaries.unwrap_or(0),
-            inherited: Some(InheritedFromBucket {
+            inherited: Some(BucketDefaultsUsed {
                 settings,
                 is_read,
                 inherits_total: total.is_none(),
                 inherits_primaries: primaries.is_none(),
             }),
         };
-        own.with_settings(settings)
+        own.with_bucket_defaults(settings)
     }
 
     /// Replaces the numbers inherited from the bucket with `settings`. Numbers set by the request are kept.
     #[must_use]
-    pub const fn with_settings(mut self, settings: QuorumSettings) -> Self {
+    pub const fn with_bucket_defaults(mut self, settings: QuorumSettings) -> Self {
         if let Self::Count {
             total,
             primaries,
@@ -228,7 +228,7 @@ impl Threshold {
             } => Self::Count {
                 total,
                 primaries: 0,
-                inherited: inherited.map(|inherited| InheritedFromBucket {
+                inherited: inherited.map(|inherited| BucketDefaultsUsed {
                     inherits_primaries: false,
                     ..inherited
                 }),
@@ -260,9 +260,10 @@ impl Threshold {
             Self::Count {
                 inherited: Some(inherited),
                 ..
-            } => self.with_settings(inherited.settings.scaled_to_replicas(replicas)),
+            } => self.with_bucket_defaults(inherited.settings.scaled_to_replicas(replicas)),
             Self::Overlapping { w, bucket_n } => {
-                let unwritten = replicas.saturating_sub(rescale(w, bucket_n, replicas));
+                let unwritten =
+                    replicas.saturating_sub(scale_quorum_to_replicas(w, bucket_n, replicas));
                 Self::from_counts(unwritten.max(replicas / 2) + 1, 0)
             }
             Self::Count { .. } | Self::Majority | Self::Half | Self::All => self,

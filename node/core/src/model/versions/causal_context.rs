@@ -17,7 +17,7 @@ use super::{
     dot::OpId,
     hlc_timestamp::HlcTimestamp,
     mode::{
-        counter::state::{CompactionRound, CounterContext, ShardTotal},
+        counter::state::{CompactionRound, CounterCausalContext, ShardTotal},
         document::field_hashes::FieldHashes,
     },
     version_vector::VersionVector,
@@ -45,7 +45,7 @@ pub struct Context {
     /// In last-write-wins buckets: the highest timestamp that the writer has read.
     pub timestamp: Option<HlcTimestamp>,
     /// In counter buckets: the state of each shard that the writer has read.
-    pub counter: Option<Box<CounterContext>>,
+    pub counter: Option<Box<CounterCausalContext>>,
     /// In document buckets: the hashes of the fields that the writer has read.
     pub field_hashes: FieldHashes,
     /// A hash of the values that were read; zero if there were none. Long polls compare it to detect expiry,
@@ -55,7 +55,7 @@ pub struct Context {
 
 /// Why a node rejected the causal context that a client sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum BadContext {
+pub enum InvalidContextError {
     /// The context was issued for another key.
     #[error("the context belongs to another key")]
     OtherKey,
@@ -145,7 +145,7 @@ impl ContextMacKey {
                 out.put_u64_le(round.number);
             }
             for (_, tally) in &counter.shards {
-                codec::put_signed(&mut out, tally.total);
+                codec::put_signed_varint(&mut out, tally.total);
             }
         }
         if !context.field_hashes.is_empty() {
@@ -166,26 +166,26 @@ impl ContextMacKey {
         cluster: u128,
         key: &RecordKey,
         sealed: &[u8],
-    ) -> Result<Context, BadContext> {
+    ) -> Result<Context, InvalidContextError> {
         let (body, mac) = sealed
             .split_last_chunk::<MAC_BYTES>()
-            .ok_or(BadContext::NotAuthentic)?;
+            .ok_or(InvalidContextError::NotAuthentic)?;
         let mut reader = Reader::new(body);
         match reader.read_byte() {
             Ok(FORMAT_VERSION) => {}
-            Ok(other) => return Err(BadContext::UnknownFormat(other)),
-            Err(Malformed) => return Err(BadContext::NotAuthentic),
+            Ok(other) => return Err(InvalidContextError::UnknownFormat(other)),
+            Err(Malformed) => return Err(InvalidContextError::NotAuthentic),
         }
         if !constant_time_eq(&self.mac(cluster, key, body), mac) {
             // The MAC is wrong, so the context is rejected in any case. The unauthenticated hash of the
             // key only selects the more helpful error.
             let hash = reader.read_array().map(u32::from_le_bytes);
             return match hash {
-                Ok(hash) if hash != short_hash(&key.key, 0) => Err(BadContext::OtherKey),
-                Ok(_) | Err(Malformed) => Err(BadContext::NotAuthentic),
+                Ok(hash) if hash != short_hash(&key.key, 0) => Err(InvalidContextError::OtherKey),
+                Ok(_) | Err(Malformed) => Err(InvalidContextError::NotAuthentic),
             };
         }
-        read_body(reader).map_err(|Malformed| BadContext::NotAuthentic)
+        decode_context_body(reader).map_err(|Malformed| InvalidContextError::NotAuthentic)
     }
 
     fn mac(&self, cluster: u128, key: &RecordKey, body: &[u8]) -> [u8; MAC_BYTES] {
@@ -210,10 +210,10 @@ pub(super) fn short_hash(bytes: &[u8], seed: u64) -> u32 {
         .max(1)
 }
 
-fn read_body(mut reader: Reader<'_>) -> Result<Context, Malformed> {
+fn decode_context_body(mut reader: Reader<'_>) -> Result<Context, Malformed> {
     reader.read_array::<4>()?;
     let values_hash = u32::from_le_bytes(reader.read_array()?);
-    let vector = reader.version_vector()?;
+    let vector = reader.read_version_vector()?;
     let count = reader.read_count(OP_ID_BYTES)?;
     let mut seen_ops = Vec::with_capacity(count);
     for _ in 0..count {
@@ -253,7 +253,7 @@ fn read_body(mut reader: Reader<'_>) -> Result<Context, Malformed> {
 fn read_counter_context(
     reader: &mut Reader<'_>,
     vector: &VersionVector,
-) -> Result<CounterContext, Malformed> {
+) -> Result<CounterCausalContext, Malformed> {
     let mut round = || {
         let epoch = u64::from_le_bytes(reader.read_array()?);
         let number = u64::from_le_bytes(reader.read_array()?);
@@ -263,10 +263,10 @@ fn read_counter_context(
     let base_round = round()?;
     // Skip the first entry of the version vector, which stands for the compacted base and is not a shard.
     let shards = vector.iter().skip(1).map(|(actor, n)| {
-        let total = reader.read_signed()?;
+        let total = reader.read_signed_varint()?;
         Ok((actor, ShardTotal { n, total }))
     });
-    Ok(CounterContext {
+    Ok(CounterCausalContext {
         shards: shards.collect::<Result<_, _>>()?,
         voted_round,
         base_round,

@@ -29,7 +29,7 @@ pub(crate) fn put_varint(out: &mut BytesMut, mut value: u64) {
 }
 
 /// Appends a signed number as a varint, with the sign in its lowest bit.
-pub(crate) fn put_signed(out: &mut BytesMut, value: i64) {
+pub(crate) fn put_signed_varint(out: &mut BytesMut, value: i64) {
     put_varint(out, (value << 1 ^ value >> 63).cast_unsigned());
 }
 
@@ -67,7 +67,7 @@ impl Serialize for VersionVector {
 impl<'de> Deserialize<'de> for VersionVector {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let mut reader = Reader::new(Deserialize::deserialize(deserializer)?);
-        let vector = reader.version_vector();
+        let vector = reader.read_version_vector();
         let vector = vector.and_then(|vector| reader.expect_end().map(|()| vector));
         vector.map_err(|Malformed| D::Error::custom("a malformed version vector"))
     }
@@ -114,18 +114,18 @@ impl<'a> Reader<'a> {
             [low, high @ 1..0x80, ref rest @ ..] => {
                 (u64::from(low & 0x7f) | (u64::from(high) << 7), rest)
             }
-            _ => return self.long_varint(),
+            _ => return self.read_long_varint(),
         };
         self.unread = rest;
         Ok(value)
     }
 
-    pub(crate) fn read_signed(&mut self) -> Result<i64, Malformed> {
+    pub(crate) fn read_signed_varint(&mut self) -> Result<i64, Malformed> {
         let bits = self.varint()?;
         Ok((bits >> 1).cast_signed() ^ -(bits & 1).cast_signed())
     }
 
-    fn long_varint(&mut self) -> Result<u64, Malformed> {
+    fn read_long_varint(&mut self) -> Result<u64, Malformed> {
         let mut value = 0;
         for shift in [0, 7, 14, 21, 28, 35, 42, 49, 56, 63] {
             let byte = self.read_byte()?;
@@ -150,7 +150,7 @@ impl<'a> Reader<'a> {
         fits.then_some(count).ok_or(Malformed)
     }
 
-    pub(crate) fn version_vector(&mut self) -> Result<VersionVector, Malformed> {
+    pub(crate) fn read_version_vector(&mut self) -> Result<VersionVector, Malformed> {
         let groups = self.read_count(19)?;
         let mut entries = Vec::with_capacity(groups * 2);
         for _ in 0..groups {
@@ -205,7 +205,7 @@ mod tests {
         for bytes in (0..=u16::MAX).map(u16::to_le_bytes) {
             let mut short = Reader::new(&bytes);
             let mut long = Reader::new(&bytes);
-            assert_eq!(short.varint(), long.long_varint());
+            assert_eq!(short.varint(), long.read_long_varint());
             assert_eq!(short.unread, long.unread);
         }
     }

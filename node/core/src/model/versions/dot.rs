@@ -149,7 +149,7 @@ impl OpId {
 
 /// Shortens a request hash to the 32 bits that a key's record stores. The result is never zero.
 #[must_use]
-pub(super) fn short_hash(request_hash: u64) -> u32 {
+pub(super) fn short_request_hash(request_hash: u64) -> u32 {
     let lower = u32::try_from(request_hash & u64::from(u32::MAX)).expect("half of 64 bits");
     lower.max(1)
 }

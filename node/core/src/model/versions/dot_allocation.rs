@@ -4,7 +4,7 @@
 //! Both start a new epoch (a new actor) when [`new_actor_rules`] require it. The epoch comes from a *lease*:
 //! a range of numbers already reserved on disk. The functions themselves store nothing. The caller may
 //! send the returned version set to other replicas immediately, but must acknowledge only after it is on
-//! disk. `NewActorRule::Restart` covers a crash in between.
+//! disk. `NewActorReason::Restart` covers a crash in between.
 
 use bytes::Bytes;
 use quorate_ring::NodeUuid;
@@ -12,9 +12,9 @@ use quorate_wire::ContentType;
 
 use super::{
     causal_context::Context,
-    dot::{Actor, Dot, OpId, short_hash},
+    dot::{Actor, Dot, OpId, short_request_hash},
     hlc_timestamp::HlcTimestamp,
-    new_actor_rules::{self, NewActorRule},
+    new_actor_rules::{self, NewActorReason},
     retry_status::RetryStatus,
     version_set::{DotCollision, Sibling, VersionSet},
     version_vector::VersionVector,
@@ -68,7 +68,7 @@ impl DotAllocator {
 
     /// The first actor epoch of this process. Lower epochs belong to earlier processes.
     #[must_use]
-    pub const fn boot_epoch(&self) -> u64 {
+    pub const fn first_epoch_of_process(&self) -> u64 {
         self.boot_epoch
     }
 
@@ -79,10 +79,10 @@ impl DotAllocator {
     }
 
     /// Retires all actors that this node has used so far, as a restart does. The next write of every key
-    /// then gets a new actor ([`NewActorRule::Restart`]).
+    /// then gets a new actor ([`NewActorReason::Restart`]).
     pub(crate) fn retire_actors(&mut self) {
         let end = self.lease_end;
-        let start = self.allocate_epoch().map_or(end, |used| used + 1);
+        let start = self.allocate_actor_epoch().map_or(end, |used| used + 1);
         *self = Self::new(self.uuid(), start, end);
     }
 
@@ -91,7 +91,7 @@ impl DotAllocator {
     /// # Errors
     ///
     /// If the durable lease is used up.
-    pub const fn allocate_epoch(&mut self) -> Result<u64, EpochLeaseExhausted> {
+    pub const fn allocate_actor_epoch(&mut self) -> Result<u64, EpochLeaseExhausted> {
         if self.lease_end <= self.next_epoch {
             return Err(EpochLeaseExhausted);
         }
@@ -131,7 +131,7 @@ impl DotAllocator {
     pub fn actor_for_write(
         &mut self,
         vector: Option<&VersionVector>,
-    ) -> Result<(Actor, Option<NewActorRule>), EpochLeaseExhausted> {
+    ) -> Result<(Actor, Option<NewActorReason>), EpochLeaseExhausted> {
         let rule = new_actor_rules::new_actor_reason_for_write(
             self.uuid,
             self.boot_epoch,
@@ -146,7 +146,7 @@ impl DotAllocator {
     }
 
     fn dot_of_new_actor(&mut self) -> Result<Dot, EpochLeaseExhausted> {
-        let epoch = self.allocate_epoch()?;
+        let epoch = self.allocate_actor_epoch()?;
         let actor = Actor {
             uuid: self.uuid,
             epoch,
@@ -157,7 +157,7 @@ impl DotAllocator {
 
 /// A client's put or delete, from which the coordinating replica creates a new version.
 #[derive(Clone, Debug)]
-pub struct VersionWrite {
+pub struct ClientPutOrDelete {
     /// The id of the request.
     pub op: OpId,
     /// Hash of the request, to distinguish a retry from a reused id. Not zero.
@@ -184,7 +184,7 @@ pub struct VersionWrite {
     pub now_ms: u64,
 }
 
-impl VersionWrite {
+impl ClientPutOrDelete {
     /// True if `local` may have applied this write and since evicted its operation id.
     pub(crate) fn op_id_may_be_evicted(&self, local: &VersionSet) -> bool {
         let sent_ms = self.sent_ms;
@@ -194,7 +194,7 @@ impl VersionWrite {
 
 /// The result of a coordinated write.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ApplyOutcome {
+pub enum ClientWriteOutcome {
     /// A new version was created.
     NewVersion {
         /// The dot of the new version.
@@ -202,7 +202,7 @@ pub enum ApplyOutcome {
         /// The new state of the key, to be stored and replicated.
         version_set: VersionSet,
         /// Why the node took a new actor for this write. None if it kept its previous one.
-        rule: Option<NewActorRule>,
+        rule: Option<NewActorReason>,
     },
     /// The same request was applied before. Its version may have been superseded since.
     AlreadyApplied,
@@ -221,8 +221,8 @@ pub enum ApplyOutcome {
 pub fn apply_client_write(
     local: Option<&VersionSet>,
     allocator: &mut DotAllocator,
-    write: VersionWrite,
-) -> ApplyOutcome {
+    write: ClientPutOrDelete,
+) -> ClientWriteOutcome {
     let vector = local.map(VersionSet::version_vector);
     let rule = new_actor_rules::new_actor_reason_for_write(
         allocator.uuid,
@@ -237,28 +237,28 @@ pub fn apply_client_write(
 /// whether the node takes a new actor: it does if `rule` is `Some`.
 #[must_use]
 pub fn apply_write_with_actor_rule(
-    rule: Option<NewActorRule>,
+    rule: Option<NewActorReason>,
     local: Option<&VersionSet>,
     allocator: &mut DotAllocator,
-    write: VersionWrite,
-) -> ApplyOutcome {
-    if let Some(hash) = local.and_then(|local| local.find_op(write.op)) {
-        return if hash == 0 || hash == short_hash(write.request_hash) {
-            ApplyOutcome::AlreadyApplied
+    write: ClientPutOrDelete,
+) -> ClientWriteOutcome {
+    if let Some(hash) = local.and_then(|local| local.find_applied_op(write.op)) {
+        return if hash == 0 || hash == short_request_hash(write.request_hash) {
+            ClientWriteOutcome::AlreadyApplied
         } else {
-            ApplyOutcome::OpIdReused
+            ClientWriteOutcome::OpIdReused
         };
     }
     if write.context.seen_ops.contains(&write.op) {
         // The client has already read a version with this operation id, so the id is reused, not retried.
-        return ApplyOutcome::OpIdReused;
+        return ClientWriteOutcome::OpIdReused;
     }
-    if !write.is_idempotent() && local.is_some_and(|local| write.op_id_may_be_evicted(local)) {
-        return ApplyOutcome::TooOld;
+    if !write.is_safe_to_reapply() && local.is_some_and(|local| write.op_id_may_be_evicted(local)) {
+        return ClientWriteOutcome::TooOld;
     }
     let fresh = match rule.map(|_| allocator.dot_of_new_actor()).transpose() {
         Ok(fresh) => fresh,
-        Err(EpochLeaseExhausted) => return ApplyOutcome::LeaseExhausted,
+        Err(EpochLeaseExhausted) => return ClientWriteOutcome::LeaseExhausted,
     };
     let mut version_set = local.cloned().unwrap_or_default();
     let timestamp = write.effective_timestamp(&version_set);
@@ -278,7 +278,7 @@ pub fn apply_write_with_actor_rule(
     } else {
         version_set.add(dot, sibling);
     }
-    ApplyOutcome::NewVersion {
+    ClientWriteOutcome::NewVersion {
         dot,
         version_set,
         rule,
@@ -303,7 +303,7 @@ pub struct MergeOutcome {
     /// True if the merged state is identical to the received state.
     pub equals_incoming: bool,
     /// True if the node took a new actor for the key, because the received state had a dot of this node
-    /// that the local state lacked (`NewActorRule::ReceivedOwnDot`).
+    /// that the local state lacked (`NewActorReason::ReceivedOwnDot`).
     pub took_new_actor: bool,
 }
 
@@ -340,7 +340,7 @@ pub fn merge_remote_state(
 }
 
 /// Merges a received state into this node's state, like [`merge_remote_state`], but the caller decides
-/// whether a new actor epoch starts (`NewActorRule::ReceivedOwnDot`).
+/// whether a new actor epoch starts (`NewActorReason::ReceivedOwnDot`).
 ///
 /// # Errors
 ///
@@ -351,7 +351,7 @@ pub fn merge_remote_state(
 /// If the merge has lowered the version vector, so that replaced versions could come back. No input
 /// causes that.
 pub fn merge_with_actor_rule(
-    rule: Option<NewActorRule>,
+    rule: Option<NewActorReason>,
     local: Option<&VersionSet>,
     incoming: VersionSet,
     allocator: &mut DotAllocator,

@@ -32,7 +32,7 @@ impl TimestampedOp {
 
 /// Whether an operation id is kept after it leaves its key's list of recent operations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum OpIdRetention {
+pub(super) enum RetentionDecision {
     /// Kept in the writer table, as its writer's last operation.
     InTable,
     /// Dropped, because a later operation of the same writer subsumes it.
@@ -50,8 +50,8 @@ pub(super) fn decide_retention(
     unlisted: &[TimestampedOp],
     listed_since_ms: u64,
     capacity: usize,
-) -> Vec<OpIdRetention> {
-    let mut decisions = vec![OpIdRetention::Evicted; unlisted.len()];
+) -> Vec<RetentionDecision> {
+    let mut decisions = vec![RetentionDecision::Evicted; unlisted.len()];
     let mut order: Vec<usize> = (0..unlisted.len()).collect();
     order.sort_by_key(|at| unlisted[*at].op);
     let mut last: Option<TimestampedOp> = None;
@@ -59,7 +59,7 @@ pub(super) fn decide_retention(
     for at in order.into_iter().rev() {
         let entry = unlisted[at];
         if last.is_some_and(|last| last.displaces_earlier_op(entry)) {
-            decisions[at] = OpIdRetention::Replaced;
+            decisions[at] = RetentionDecision::Replaced;
             continue;
         }
         last = Some(entry);
@@ -72,7 +72,7 @@ pub(super) fn decide_retention(
         young.select_nth_unstable_by_key(excess - 1, |at| unlisted[*at]);
     }
     for at in &young[excess..] {
-        decisions[*at] = OpIdRetention::InTable;
+        decisions[*at] = RetentionDecision::InTable;
     }
     decisions
 }
@@ -89,9 +89,9 @@ pub(super) fn build_writer_table<T>(
     let mut table = Vec::new();
     for (entry, decision) in unlisted.into_iter().zip(decisions) {
         match decision {
-            OpIdRetention::InTable => table.push(entry),
-            OpIdRetention::Replaced => {}
-            OpIdRetention::Evicted => *horizon_ms = dated(&entry).at_ms.max(*horizon_ms),
+            RetentionDecision::InTable => table.push(entry),
+            RetentionDecision::Replaced => {}
+            RetentionDecision::Evicted => *horizon_ms = dated(&entry).at_ms.max(*horizon_ms),
         }
     }
     table
@@ -111,7 +111,7 @@ mod tests {
 
     #[test]
     fn writer_table_keeps_last_op_per_writer_for_30_seconds() {
-        use OpIdRetention::{Evicted, InTable, Replaced};
+        use RetentionDecision::{Evicted, InTable, Replaced};
         let unlisted = [dated(1, 7, 10), dated(2, 9, 11), dated(1, 8, 12)];
         let after = |ms, capacity| decide_retention(&unlisted, WRITER_RETENTION_MS + ms, capacity);
         assert_eq!(after(11, 2), [Replaced, InTable, InTable]);

@@ -9,13 +9,13 @@
 //! | [`document`] | merge field by field | observed-remove map of multi-value registers (a CRDT) |
 //! | [`strong`] | are put in one order | linearizable register (`CASPaxos`) |
 //!
-//! Other code does not match on the mode, but consults `BucketRules`, `WriteRules` or `RecordRules`.
+//! Other code does not match on the mode, but consults `BucketRules`, `WriteCoordinationRules` or `RecordModeBehavior`.
 //!
 //! # Adding a mode
 //!
 //! Write a module that defines these three sets of rules, and applies and merges writes. Add its variants to
 //! [`Mode`], [`ModeState`] and `WriteEffect`. The compiler then reports the missing `match` arms here, in
-//! `replica::coordinate`, and in `storage::format`.
+//! `replica::run_client_write_job`, and in `storage::format`.
 
 pub mod backup_restore;
 mod conflict_list;
@@ -30,10 +30,10 @@ pub mod strong;
 use quorate_wire::{BucketInfo, Mode};
 
 pub(crate) use self::interface::{
-    BucketRules, PreReadRule, RecordCompaction, ReplicationProtocol, RetryHandling, TtlStart,
-    WriteEffect, bucket_error,
+    BucketRules, PreReadRule, RecordCompactionKind, ReplicationProtocol, RetryHandling, TtlStart,
+    WriteEffect, invalid_for_bucket_error,
 };
-use self::interface::{RecordRules, WriteRules};
+use self::interface::{RecordModeBehavior, WriteCoordinationRules};
 use super::{
     dot::{Actor, Dot},
     hlc_timestamp::HlcTimestamp,
@@ -54,10 +54,10 @@ pub(crate) const fn bucket_rules(bucket: &BucketInfo) -> &'static BucketRules {
 
 impl WriteEffect {
     /// Returns the rules that a coordinator must follow for this kind of write.
-    pub(crate) const fn rules(&self) -> WriteRules {
+    pub(crate) const fn rules(&self) -> WriteCoordinationRules {
         match *self {
             Self::AddSibling | Self::UpdateSiblings | Self::AddSetMember | Self::DeleteCounter => {
-                WriteRules::PUT
+                WriteCoordinationRules::PUT
             }
             Self::Renew => siblings::ttl_renewal::RENEW_RULES,
             Self::Overwrite => lww::OVERWRITE_RULES,
@@ -70,7 +70,7 @@ impl WriteEffect {
 
 impl VersionSet {
     /// Returns the rules of this record's mode.
-    pub(crate) fn rules(&self) -> &dyn RecordRules {
+    pub(crate) fn rules(&self) -> &dyn RecordModeBehavior {
         match &self.mode {
             ModeState::Siblings => &siblings::Siblings,
             ModeState::Lww { .. } => &lww::Lww,
@@ -180,12 +180,12 @@ impl VersionSet {
                 .any_live_dot_matches(self, &|dot| dot.actor == *actor)
         };
         match self.rules().compaction_kind() {
-            RecordCompaction::PruneVector => self
+            RecordCompactionKind::PruneVector => self
                 .vector
                 .retired_actors()
                 .filter(|actor| !is_live(actor))
                 .collect(),
-            RecordCompaction::CompactCounter(_) => Vec::new(),
+            RecordCompactionKind::CompactCounter(_) => Vec::new(),
         }
     }
 }

@@ -14,7 +14,7 @@ use super::version_vector::VersionVector;
 
 /// Why a node had to start a new epoch (a new actor in the version vector) for a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum NewActorRule {
+pub enum NewActorReason {
     /// An earlier process created this node's current actor for the key. A power cut may have undone a
     /// write under that actor which other replicas already have.
     Restart = 0,
@@ -63,15 +63,15 @@ pub fn new_actor_reason_for_write(
     boot_epoch: u64,
     local: Option<&VersionVector>,
     context: &VersionVector,
-) -> Option<NewActorRule> {
+) -> Option<NewActorReason> {
     let Some(vector) = local else {
-        return has_no_local_state(local).then_some(NewActorRule::Absent);
+        return has_no_local_state(local).then_some(NewActorReason::Absent);
     };
     let ours = vector.newest_entry_of_node(uuid);
     if actor_predates_restart(ours, boot_epoch) {
-        Some(NewActorRule::Restart)
+        Some(NewActorReason::Restart)
     } else if lost_own_writes(ours, context.newest_entry_of_node(uuid)) {
-        Some(NewActorRule::LostWrites)
+        Some(NewActorReason::LostWrites)
     } else {
         None
     }
@@ -83,10 +83,10 @@ pub fn new_actor_reason_for_merge(
     uuid: NodeUuid,
     local: Option<&VersionVector>,
     incoming: &VersionVector,
-) -> Option<NewActorRule> {
+) -> Option<NewActorReason> {
     let ours = local.map(|vector| vector.newest_entry_of_node(uuid));
     has_newer_own_dot(ours, incoming.newest_entry_of_node(uuid))
-        .then_some(NewActorRule::ReceivedOwnDot)
+        .then_some(NewActorReason::ReceivedOwnDot)
 }
 
 #[cfg(test)]

@@ -21,7 +21,7 @@ impl RetryStatus {
     }
 
     /// Whether the write's timestamp must not be raised, because other attempts have the same send time.
-    pub(crate) fn keeps_timestamp(self) -> bool {
+    pub(crate) fn must_keep_timestamp(self) -> bool {
         self >= Self::SameDate
     }
 

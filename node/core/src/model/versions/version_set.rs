@@ -22,13 +22,13 @@ use quorate_wire::{Conflicts, ContentType};
 use smallvec::SmallVec;
 
 pub use self::recent_op_ids::{
-    EXTRA_IDS_RETENTION_MS, RECENT_MAX, RECENT_MIN, RECENT_WINDOW_MS, RecentOp,
+    EXTRA_IDS_RETENTION_MS, RECENT_WINDOW_MS, RETAINED_OP_IDS_MAX, RETAINED_OP_IDS_MIN, RecentOp,
 };
 
 pub(crate) use self::recent_op_ids::RecentOps;
 use super::{
     causal_context::Context,
-    dot::{Dot, OpId, short_hash},
+    dot::{Dot, OpId, short_request_hash},
     hlc_timestamp::HlcTimestamp,
     last_op_per_writer::{TimestampedOp, WRITER_RETENTION_MS},
     mode::{counter::state::Counter, document::state::Document, strong::state::StrongState},
@@ -242,7 +242,7 @@ impl VersionSet {
     }
 
     /// True if `op`, first sent at or after `sent_ms`, may have been applied and its id since evicted.
-    /// Meaningful only if [`find_op`](Self::find_op) does not find it.
+    /// Meaningful only if [`find_applied_op`](Self::find_applied_op) does not find it.
     #[must_use]
     pub fn may_have_evicted_op(&self, op: OpId, sent_ms: u64) -> bool {
         let op = op.hash();
@@ -253,8 +253,8 @@ impl VersionSet {
     /// Looks up an operation that was applied to this key. Returns 32 bits of its request hash, or zero
     /// if only its id is known. Returns `None` if the operation is unknown.
     #[must_use]
-    pub fn find_op(&self, op: OpId) -> Option<u32> {
-        self.rules().find_op(self, op)
+    pub fn find_applied_op(&self, op: OpId) -> Option<u32> {
+        self.rules().find_applied_op(self, op)
     }
 
     /// Returns the context for a response that lists every version of this version set.
@@ -280,7 +280,7 @@ impl VersionSet {
 
     /// Returns the context for a response that contains the values live at `now_ms` (Unix ms).
     #[must_use]
-    pub fn context_at(&self, now_ms: u64) -> Context {
+    pub fn context_at_time(&self, now_ms: u64) -> Context {
         let hash = self.visible_values_hash(now_ms);
         let context = self.context();
         Context {
@@ -369,13 +369,13 @@ impl VersionSet {
 
     /// True if merging the other state would add nothing to this one, apart from operation ids.
     #[must_use]
-    pub fn includes(&self, other: &Self) -> bool {
+    pub fn subsumes_state(&self, other: &Self) -> bool {
         self.state_for_mode_dispatch(other)
             .rules()
-            .includes(self, other)
+            .subsumes_state(self, other)
     }
 
-    /// True if this state [includes](Self::includes) `other`, and has replaced none of its versions.
+    /// True if this state [includes](Self::subsumes_state) `other`, and has replaced none of its versions.
     pub(crate) fn has_all_versions_of(&self, other: &Self) -> bool {
         self.rules().has_all_versions_of(self, other)
     }
@@ -389,7 +389,7 @@ impl VersionSet {
     /// Returns the state to show a client at `now_ms`, with the expired parts of a counter or document
     /// removed. Other modes are unchanged, because [`live_values`](Self::live_values) hides expired values.
     #[must_use]
-    pub fn visible_at(&self, now_ms: u64) -> Cow<'_, Self> {
+    pub fn state_visible_at(&self, now_ms: u64) -> Cow<'_, Self> {
         let mut state = Cow::Borrowed(self);
         if self.rules().has_derived_sibling() && self.expires_at_ms().is_some_and(|at| at <= now_ms)
         {
@@ -525,7 +525,7 @@ impl VersionSet {
         let replaced: SmallVec<[_; 1]> = self.siblings.extract_if(.., seen).collect();
         for (_, gone) in replaced {
             if !self.siblings.iter().any(|(_, live)| live.op == gone.op) {
-                self.recent_ops.insert(superseded_op(&gone, at_ms));
+                self.recent_ops.insert(superseded_op_entry(&gone, at_ms));
             }
         }
         for op in &context.seen_ops {
@@ -549,10 +549,10 @@ impl VersionSet {
 }
 
 /// Returns the entry that remembers a discarded version's operation, so that a retry is recognised.
-pub(super) fn superseded_op(sibling: &Sibling, at_ms: u64) -> RecentOp {
+pub(super) fn superseded_op_entry(sibling: &Sibling, at_ms: u64) -> RecentOp {
     RecentOp {
         op: sibling.op.hash(),
-        request_hash: short_hash(sibling.request_hash),
+        request_hash: short_request_hash(sibling.request_hash),
         at_ms: at_ms.max(sibling.written_at_ms),
     }
 }

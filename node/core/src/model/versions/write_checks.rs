@@ -5,13 +5,13 @@
 use quorate_wire::Limit;
 
 use super::{
-    dot_allocation::{RemoteMergeError, VersionWrite},
+    dot_allocation::{ClientPutOrDelete, RemoteMergeError},
     version_set::VersionSet,
 };
 
 /// The condition and the limits that a write must meet.
 #[derive(Debug)]
-pub(crate) struct WriteChecks {
+pub(crate) struct WriteConstraints {
     pub(crate) precondition: Precondition,
     /// True if free disk space is too low to accept new values.
     pub(crate) disk_low: bool,
@@ -31,12 +31,12 @@ pub(crate) enum Precondition {
     Absent,
 }
 
-impl WriteChecks {
+impl WriteConstraints {
     /// Checks the disk and the precondition. `local` is none if the key is absent.
     pub(crate) fn check_disk_and_precondition(
         &self,
         local: Option<&VersionSet>,
-        write: &VersionWrite,
+        write: &ClientPutOrDelete,
     ) -> Result<(), Rejection> {
         self.check_with_growth_limit(local, write, |_| Ok(()))
     }
@@ -46,10 +46,10 @@ impl WriteChecks {
     pub(super) fn check_with_growth_limit(
         &self,
         local: Option<&VersionSet>,
-        write: &VersionWrite,
+        write: &ClientPutOrDelete,
         check_growth: impl FnOnce(&VersionSet) -> Result<(), Rejection>,
     ) -> Result<(), Rejection> {
-        if local.is_some_and(|local| local.find_op(write.op).is_some()) {
+        if local.is_some_and(|local| local.find_applied_op(write.op).is_some()) {
             return Ok(());
         }
         // A delete is accepted on a full disk, because it frees space later.
@@ -88,7 +88,7 @@ impl WriteChecks {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Rejection {
     /// The local record is unreadable. The caller should read the key from the other replicas, and
-    /// retry with their state as `WriteIntent::base`.
+    /// retry with their state as `ClientWriteJob::base`.
     Unreadable,
     OpIdReused,
     /// The write is so old that it may be a duplicate: the key's record no longer remembers the ids of

@@ -20,9 +20,9 @@ const SLOW_THRESHOLD_INITIAL_US: u64 = 25_000;
 /// Minimum number of requests for one measurement of the 99th percentile latency. Requests of
 /// several time windows are pooled until there are this many.
 const BASELINE_REQUESTS_MIN: u32 = 12;
-/// Number of latency measurements kept. The `BASELINE_RANK`th lowest of them is the baseline latency.
+/// Number of latency measurements kept. The `BASELINE_SAMPLE_RANK`th lowest of them is the baseline latency.
 const BASELINE_SAMPLES: usize = 8;
-const BASELINE_RANK: usize = 6;
+const BASELINE_SAMPLE_RANK: usize = 6;
 /// The baseline latency rises by at most one part in `BASELINE_RISE_DIVISOR` with each measurement.
 const BASELINE_RISE_DIVISOR: u64 = 20;
 /// Counts of recent requests decay over about this many measurement windows.
@@ -72,7 +72,7 @@ impl Histogram {
     }
 
     /// The number of requests that took this long or longer.
-    fn count_at_least(&self, us: u64) -> u32 {
+    fn count_at_or_above_latency(&self, us: u64) -> u32 {
         let first = (0..HISTOGRAM_BUCKETS).find(|at| us <= bucket_start_us(*at));
         first.map_or(0, |first| self.buckets[first..].iter().sum())
     }
@@ -80,7 +80,7 @@ impl Histogram {
 
 /// The latency of one kind of request.
 #[derive(Debug)]
-pub(super) struct RequestLatency {
+pub(super) struct RequestLatencyTracker {
     window: Histogram,
     /// Latencies observed while all background jobs paused, collected until there are enough for a
     /// measurement.
@@ -96,7 +96,7 @@ pub(super) struct RequestLatency {
     last_window_slow: bool,
 }
 
-impl RequestLatency {
+impl RequestLatencyTracker {
     pub(super) const fn new() -> Self {
         Self {
             window: Histogram::EMPTY,
@@ -117,11 +117,11 @@ impl RequestLatency {
     /// Ends a measurement window, and returns true if it had requests. `paused` is true if all
     /// background jobs paused during it; only then is the baseline latency updated. `network_time` is the
     /// longest time that a request may spend on the network.
-    pub(super) fn close_window(&mut self, paused: bool, network_time: Duration) -> bool {
+    pub(super) fn end_measurement_window(&mut self, paused: bool, network_time: Duration) -> bool {
         let network_us = u64::try_from(network_time.as_micros()).unwrap_or(u64::MAX);
         let slow = u64::from(
             self.window
-                .count_at_least(self.slow_threshold_us(network_us)),
+                .count_at_or_above_latency(self.slow_threshold_us(network_us)),
         );
         let count = u64::from(self.window.total);
         self.recent_total =
@@ -147,7 +147,7 @@ impl RequestLatency {
         }
         let mut sorted: Vec<u64> = self.percentiles.iter().copied().collect();
         sorted.sort_unstable();
-        let Some(&now) = sorted.get(BASELINE_RANK - 1) else {
+        let Some(&now) = sorted.get(BASELINE_SAMPLE_RANK - 1) else {
             return;
         };
         let before = self.baseline_us.unwrap_or(now);
@@ -208,12 +208,12 @@ mod tests {
     }
 
     /// Simulates `windows` measurement windows of 100 requests each; `slow` of them take 50 ms, others 4 ms.
-    fn run_windows(latency: &mut RequestLatency, windows: u32, slow: u32, paused: bool) {
+    fn run_windows(latency: &mut RequestLatencyTracker, windows: u32, slow: u32, paused: bool) {
         for _ in 0..windows {
             for request in 0..100 {
                 latency.observe(if request < slow { ms(50) } else { ms(4) });
             }
-            assert!(latency.close_window(paused, Duration::ZERO));
+            assert!(latency.end_measurement_window(paused, Duration::ZERO));
         }
     }
 
@@ -231,7 +231,7 @@ mod tests {
 
     #[test]
     fn slow_threshold_is_150_percent_of_baseline() {
-        let mut latency = RequestLatency::new();
+        let mut latency = RequestLatencyTracker::new();
         assert_eq!(latency.slow_threshold_us(0), SLOW_THRESHOLD_INITIAL_US);
         run_windows(&mut latency, 10, 0, true);
         let limit = latency.slow_threshold_us(0);
@@ -243,7 +243,7 @@ mod tests {
 
     #[test]
     fn overload_needs_more_than_one_percent_slow_requests() {
-        let mut latency = RequestLatency::new();
+        let mut latency = RequestLatencyTracker::new();
         run_windows(&mut latency, 100, 0, true);
         for _ in 0..20 {
             run_windows(&mut latency, 1, 1, false);
@@ -258,16 +258,16 @@ mod tests {
 
     #[test]
     fn two_slow_outliers_are_not_overload() {
-        let mut latency = RequestLatency::new();
+        let mut latency = RequestLatencyTracker::new();
         latency.observe(ms(100));
         latency.observe(ms(100));
-        latency.close_window(false, Duration::ZERO);
+        latency.end_measurement_window(false, Duration::ZERO);
         assert!(!latency.has_too_many_slow_requests());
     }
 
     #[test]
     fn baseline_latency_rises_gradually() {
-        let mut latency = RequestLatency::new();
+        let mut latency = RequestLatencyTracker::new();
         run_windows(&mut latency, 1_000, 0, true);
         let before = latency.slow_threshold_us(0);
         run_windows(&mut latency, 2, 100, true);

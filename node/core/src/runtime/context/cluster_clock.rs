@@ -8,7 +8,7 @@ use quorate_ring::NodeId;
 
 use crate::{
     cluster::hybrid_clock::META_TIMESTAMP_BOUND_KEY,
-    effect::{node_io::Output, observability_event::Event, outbox::AfterPersistAction},
+    effect::{node_io::NodeOutput, observability_event::Event, outbox::AfterPersistAction},
     message::{RpcId, TrafficClass},
     runtime::context::Cx,
     storage::{Command, Table},
@@ -26,7 +26,10 @@ impl Cx<'_> {
     pub(crate) fn record_peer_clock(&mut self, from: NodeId, id: RpcId, wall_ms: u64) {
         // The clocks of known nodes outside the ring count too: they help a small cluster outvote a
         // wrong clock.
-        if self.cluster.heartbeats.was_sent_recently(id, self.now.mono)
+        if self
+            .cluster
+            .heartbeats
+            .is_recent_heartbeat_id(id, self.now.mono)
             && self.cluster.is_known_node(from)
         {
             self.clock.record_peer_clock(from, wall_ms, self.now);
@@ -55,7 +58,7 @@ impl Cx<'_> {
 
     /// True if this process has sampled the clocks of a majority of the ring, its own included.
     pub(crate) const fn has_sampled_clock_majority(&self) -> bool {
-        self.clock.has_majority()
+        self.clock.knows_majority_of_clocks()
     }
 
     /// True if a majority of the clocks agrees now, and not only in this site.
@@ -72,7 +75,7 @@ impl Cx<'_> {
     /// were ahead.
     fn rewind_clock_if_ahead(&mut self) {
         if let Some(ahead_ms) = self.clock.rewind_if_ahead(self.now) {
-            self.out.event(Event::ClocksCorrected { ahead_ms });
+            self.out.emit_event(Event::ClocksCorrected { ahead_ms });
         }
     }
 
@@ -86,7 +89,7 @@ impl Cx<'_> {
         if self.clock.must_read_timestamp_bound() {
             let io_id = self.out.new_io_id();
             self.clock.begin_timestamp_bound_read(io_id);
-            self.out.push(Output::Store(Command::Read {
+            self.out.push(NodeOutput::Store(Command::Read {
                 io_id,
                 table: Table::Meta,
                 key: META_TIMESTAMP_BOUND_KEY.into(),
@@ -97,7 +100,7 @@ impl Cx<'_> {
             .extend_timestamp_bound(self.now, self.out.peek_io_id())
         {
             self.out
-                .persist(vec![write], AfterPersistAction::TimestampLease);
+                .persist_node_state(vec![write], AfterPersistAction::TimestampLease);
         }
     }
 }

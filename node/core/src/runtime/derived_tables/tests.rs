@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::*;
 use crate::{
-    model::key::{prefix_upper_bound, successor},
+    model::key::{next_store_key, prefix_upper_bound},
     node::fixture::Fixture,
     storage::{BucketId, data_dir_identity::member_incarnations::DataDirVerdict, lost_range::Gap},
 };
@@ -46,7 +46,7 @@ fn delete(key: &[u8]) -> Write {
 }
 
 impl DerivedTable for ToyTable {
-    fn stage_rows(&mut self, _cx: &Cx<'_>, write: RecordWrite<'_>, batch: &mut Vec<Write>) {
+    fn stage_rows(&mut self, _cx: &Cx<'_>, write: PendingRecordWrite<'_>, batch: &mut Vec<Write>) {
         let row = put_row(&write.key.store_key());
         batch.push(if write.new.encoded_bytes().is_some() {
             row
@@ -55,15 +55,15 @@ impl DerivedTable for ToyTable {
         });
     }
 
-    fn on_write_finished(&mut self, _cx: &Cx<'_>, change: Option<&RecordChange>) {
+    fn on_write_finished(&mut self, _cx: &Cx<'_>, change: Option<&CompletedRecordWrite>) {
         self.outcomes.try_send(change.is_some()).unwrap();
     }
 
-    fn invalidate(&mut self, _cx: &Cx<'_>, _loss: RecordLoss) {
+    fn invalidate(&mut self, _cx: &Cx<'_>, _loss: RecordLossEvent) {
         self.rebuild = Rebuild::Clearing;
     }
 
-    fn invalidate_on_disk(&self, _loss: RecordLoss) -> Option<Write> {
+    fn invalidate_on_disk(&self, _loss: RecordLossEvent) -> Option<Write> {
         Some(delete(COMPLETE_MARKER))
     }
 
@@ -72,19 +72,22 @@ impl DerivedTable for ToyTable {
         cx: &mut Cx<'_>,
         trigger: MaintenanceTrigger<'_>,
         _busy: Duration,
-    ) -> MaintenanceStep {
-        let scan_one =
-            |table, from, end| MaintenanceStep::Scan(table, ScanBounds::new(from, end, 1, 1_000));
+    ) -> NextMaintenanceStep {
+        let scan_one = |table, from, end| {
+            NextMaintenanceStep::Scan(table, ScanBounds::new(from, end, 1, 1_000))
+        };
         match trigger {
             MaintenanceTrigger::Due | MaintenanceTrigger::Written => match &self.rebuild {
-                _ if !cx.cluster.gaps.is_empty() => MaintenanceStep::Wait(BACKOFF),
+                _ if !cx.cluster.gaps.is_empty() => {
+                    NextMaintenanceStep::Wait(BLOCKED_MAINTENANCE_BACKOFF)
+                }
                 Rebuild::Clearing => scan_one(
                     Table::Meta,
                     ROW_PREFIX.into(),
                     prefix_upper_bound(ROW_PREFIX),
                 ),
                 Rebuild::Filling { from } => scan_one(Table::Objects, from.clone(), Bytes::new()),
-                Rebuild::Done => MaintenanceStep::Idle,
+                Rebuild::Done => NextMaintenanceStep::Idle,
             },
             MaintenanceTrigger::Scanned { page: Ok(page), .. } => {
                 let (rebuild, batch) = match (&self.rebuild, page.first()) {
@@ -92,7 +95,7 @@ impl DerivedTable for ToyTable {
                     (Rebuild::Clearing, None) => (Rebuild::Filling { from: Bytes::new() }, vec![]),
                     (_, Some((key, _))) => (
                         Rebuild::Filling {
-                            from: successor(key),
+                            from: next_store_key(key),
                         },
                         vec![put_row(key)],
                     ),
@@ -102,11 +105,11 @@ impl DerivedTable for ToyTable {
                     ),
                 };
                 self.rebuild = rebuild;
-                MaintenanceStep::Write(batch)
+                NextMaintenanceStep::Write(batch)
             }
             MaintenanceTrigger::Scanned { page: Err(_), .. } | MaintenanceTrigger::Rejected => {
                 self.rebuild = Rebuild::Clearing;
-                MaintenanceStep::Wait(BACKOFF)
+                NextMaintenanceStep::Wait(BLOCKED_MAINTENANCE_BACKOFF)
             }
         }
     }
@@ -181,7 +184,7 @@ fn derived_table_is_invalidated_and_rebuilt_when_gap_closes() {
     let gap = DERIVED_GAP;
     let lost = put_row(&fixture.record_key("a").store_key());
     fixture.write_to_disk(vec![delete(lost.key()), gap.put_marker()]);
-    fixture.node.handle_lost_ranges(vec![gap]);
+    fixture.node.handle_lost_token_ranges(vec![gap]);
     // The gap stays open until the scans that began before its refill have ended.
     fixture.hold_disk_completions();
     fixture.advance_ms(1);
@@ -224,7 +227,7 @@ fn derived_table_ignores_scan_from_before_data_loss() {
     // The table's scan finds no rows to clear. Then a row is added whose record is lost.
     fixture.advance_ms(1);
     fixture.write_to_disk(vec![put_row(b"lost")]);
-    fixture.node.handle_lost_ranges(vec![DERIVED_GAP]);
+    fixture.node.handle_lost_token_ranges(vec![DERIVED_GAP]);
     fixture.release_disk_completions();
     fixture.advance_ms(5_000);
     assert_eq!(checked_row_count(&fixture), Some(2));

@@ -13,7 +13,7 @@ const MS: Duration = Duration::from_millis(1);
 struct CountingOp {
     wake: Instant,
     request: RequestId,
-    slots: GcEpochSlots,
+    slots: HeldGcEpochSlots,
     inputs: u32,
 }
 
@@ -39,7 +39,7 @@ impl Operation for CountingOp {
 }
 
 /// Returns an operation that times out after 10 ms.
-fn counter(request: u64, slots: GcEpochSlots) -> CountingOp {
+fn counter(request: u64, slots: HeldGcEpochSlots) -> CountingOp {
     CountingOp {
         wake: Instant::START + 10 * MS,
         request: RequestId(request),
@@ -52,13 +52,13 @@ const HANDLE: OpHandle = OpHandle(5);
 
 fn one_operation() -> (SharedState, Operations) {
     let mut operations = Operations::default();
-    operations.register(HANDLE, counter(0, GcEpochSlots::None));
+    operations.register(HANDLE, counter(0, HeldGcEpochSlots::None));
     (shared_state(3), operations)
 }
 
 fn inputs_at(shared: &mut SharedState, operations: &mut Operations, time: Duration) -> u32 {
     shared.cluster.now.mono = Instant::START + time;
-    operations.wake_due(&mut shared.cx());
+    operations.wake_timed_out_operations(&mut shared.cx());
     operations
         .get::<CountingOp>(HANDLE)
         .expect("it runs")
@@ -87,10 +87,10 @@ fn gc_epoch_and_cancel_reach_only_affected_operations() {
     let cx = &mut shared.cx();
     let mut operations = Operations::default();
     for (number, slots) in (0..).zip([
-        GcEpochSlots::None,
-        GcEpochSlots::One(1),
-        GcEpochSlots::One(2),
-        GcEpochSlots::All,
+        HeldGcEpochSlots::None,
+        HeldGcEpochSlots::One(1),
+        HeldGcEpochSlots::One(2),
+        HeldGcEpochSlots::All,
     ]) {
         cx.spawn(OpHandle(number), counter(number, slots));
     }
@@ -111,7 +111,7 @@ fn config_change_and_timeouts_wake_waiters_in_batches() {
     let mut operations = Operations::default();
     let count = 3 * WAKE_BATCH_MAX as u64;
     for number in 0..count {
-        operations.register(OpHandle(number), counter(number, GcEpochSlots::None));
+        operations.register(OpHandle(number), counter(number, HeldGcEpochSlots::None));
     }
     let inputs = |operations: &mut Operations| -> usize {
         (0..count)
@@ -142,13 +142,13 @@ fn config_change_and_timeouts_wake_waiters_in_batches() {
 fn finished_operation_leaves_all_indexes() {
     let (_, mut operations) = one_operation();
     assert_eq!(operations.handles_of_type::<CountingOp>(), [HANDLE].into());
-    assert_eq!(operations.forwarded_count(), 1);
+    assert_eq!(operations.forwarded_request_count(), 1);
     operations.reschedule_or_remove(HANDLE, Flow::Finished);
     assert!(!operations.contains(HANDLE));
     assert_eq!(operations.next_timeout(), None);
     assert!(operations.handles_of_type::<CountingOp>().is_empty());
     assert!(operations.by_request.is_empty());
-    assert_eq!(operations.forwarded_count(), 0);
+    assert_eq!(operations.forwarded_request_count(), 0);
 }
 
 #[test]
@@ -161,7 +161,7 @@ fn write_cancelled_after_apply_is_still_replicated() {
         fixture.reply_for(put).is_none(),
         "it may be on a disk already"
     );
-    for (to, id) in fixture.take_replicates() {
+    for (to, id) in fixture.take_replicate_messages() {
         fixture.ack_durable(to, id);
     }
     assert_eq!(fixture.expect_written(put).durable_on.len(), 3);
@@ -175,7 +175,7 @@ fn write_cancelled_before_apply_stores_nothing() {
     fixture.cancel(put);
     assert_eq!(fixture.error_code(put), "unavailable");
     fixture.advance_ms(6_000);
-    assert!(fixture.take_replicates().is_empty());
+    assert!(fixture.take_replicate_messages().is_empty());
     assert!(fixture.stored_record(&key).is_none());
 }
 

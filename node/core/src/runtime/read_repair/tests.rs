@@ -9,9 +9,9 @@ use std::sync::Arc;
 
 use quorate_wire::Limit;
 
-use super::RepairRecord;
+use super::MergedRecordForRepair;
 use crate::{
-    effect::internal_message::{OperationNotice, RepairOutcome},
+    effect::internal_message::{LocalResultNotice, RepairOutcome},
     message::{Message, RpcId, WriteAck},
     model::{
         gc_epoch::GcEpoch,
@@ -46,7 +46,7 @@ fn repair(shared: &mut SharedState, version_set: &VersionSet, waiter: u64) -> Re
     let record_key = record_key(&shared.cluster, "cart");
     let record = Record::from_version_set(version_set.clone());
     let bytes = format::encode(&record_key, &record);
-    let record = RepairRecord {
+    let record = MergedRecordForRepair {
         record_key: &record_key,
         merged: version_set,
         bytes: &bytes,
@@ -58,7 +58,7 @@ fn repair(shared: &mut SharedState, version_set: &VersionSet, waiter: u64) -> Re
     let out = &mut shared.out;
     shared
         .repairs
-        .start(cluster, out, node_id(2), record, waiter, rpc_timeout);
+        .start_replica_repair(cluster, out, node_id(2), record, waiter, rpc_timeout);
     record_key
 }
 
@@ -80,9 +80,9 @@ fn sent_repairs(shared: &mut SharedState) -> Vec<(RpcId, usize)> {
 
 /// Returns the reads that were notified, each with whether its repair has succeeded.
 fn notified_readers(shared: &mut SharedState) -> Vec<(u64, bool)> {
-    let notices = std::iter::from_fn(|| shared.out.poll_notice());
+    let notices = std::iter::from_fn(|| shared.out.poll_local_result_notice());
     let notified = notices.map(|(op, notice)| match notice {
-        OperationNotice::Repaired(RepairOutcome { rejection, .. }) => (op.0, rejection.is_none()),
+        LocalResultNotice::Repaired(RepairOutcome { rejection, .. }) => (op.0, rejection.is_none()),
         other => panic!("no repair: {other:?}"),
     });
     notified.collect()
@@ -239,5 +239,8 @@ fn unmergeable_read_repairs_notify_every_reader() {
             repairs.on_repair_ack(out, from, id, &WriteAck::Durable);
         }
     }
-    assert_eq!(std::iter::from_fn(|| shared.out.poll_notice()).count(), 2);
+    assert_eq!(
+        std::iter::from_fn(|| shared.out.poll_local_result_notice()).count(),
+        2
+    );
 }

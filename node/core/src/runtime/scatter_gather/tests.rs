@@ -19,7 +19,7 @@ fn pending_round() -> (SharedState, Gather<DiscardQuarantined>) {
     let mut shared = shared_state(4);
     let mut gather = Gather::new(OPERATION);
     gather.call_all(&mut shared.cx(), [node_id(2), node_id(3)], &CALL);
-    gather.set_timer(&shared.cx(), ResendTimer::new(PAUSE));
+    gather.start_resend_timer(&shared.cx(), ResendTimer::new(PAUSE));
     assert_eq!(recipients(&mut shared), [node_id(2), node_id(3)]);
     (shared, gather)
 }
@@ -46,7 +46,7 @@ fn gather_ignores_duplicate_and_unrequested_replies() {
     for (from, count) in [(2, 7), (2, 8), (4, 9)] {
         gather.record_reply(&mut shared.cx(), reply(from, gather.id, count));
     }
-    assert!(gather.pending().eq([node_id(3)]));
+    assert!(gather.pending_nodes().eq([node_id(3)]));
     assert_eq!(
         gather.take_responses(),
         LiteMap::from_iter([(node_id(2), 7)])
@@ -58,7 +58,7 @@ fn gather_ignores_reply_of_wrong_type() {
     let (mut shared, gather) = pending_round();
     let mut other = reply(2, gather.id, 0);
     other.body = ReplyBody::Message(Message::Status { id: gather.id });
-    assert_eq!(gather.accept_reply(&mut shared.cx(), other), None);
+    assert_eq!(gather.unpack_awaited_reply(&mut shared.cx(), other), None);
 }
 
 #[test]
@@ -85,7 +85,7 @@ fn gather_resends_with_backoff_until_response_is_recorded() {
     gather.record_reply(&mut shared.cx(), reply(2, gather.id, 0));
     assert!(
         gather
-            .accept_reply(&mut shared.cx(), reply(3, gather.id, 0))
+            .unpack_awaited_reply(&mut shared.cx(), reply(3, gather.id, 0))
             .is_some()
     );
     let mut resent = Vec::new();

@@ -64,7 +64,7 @@ impl ExplainOp {
         op
     }
 
-    fn explanation(&self, cx: &Cx<'_>) -> Explanation {
+    fn build_explanation(&self, cx: &Cx<'_>) -> Explanation {
         let token = self.record_key.token;
         let partition = cx
             .cluster
@@ -94,7 +94,7 @@ impl ExplainOp {
             Some(ReplicaKeyState::Present(bytes)) => {
                 match format::decode(&self.record_key, bytes) {
                     Ok(record) => {
-                        return describe_copy(cx, node, CopyState::Present, Some(&record));
+                        return describe_stored_copy(cx, node, CopyState::Present, Some(&record));
                     }
                     Err(_) => CopyState::Unreadable,
                 }
@@ -104,7 +104,7 @@ impl ExplainOp {
                 CopyState::Unreadable
             }
         };
-        describe_copy(cx, node, state, None)
+        describe_stored_copy(cx, node, state, None)
     }
 
     fn hint_reports(&self, cx: &Cx<'_>) -> Vec<HintReport> {
@@ -116,7 +116,7 @@ impl ExplainOp {
                         holder: cx.cluster.node_name(holder),
                         owner: cx.cluster.node_name(*owner),
                         versions: client_versions(Some(&record.version_set)),
-                        clock: vector_entries(Some(&record.version_set)),
+                        clock: version_vector_entries(Some(&record.version_set)),
                     });
                 }
             }
@@ -139,11 +139,14 @@ impl Operation for ExplainOp {
             | Input::GcEpochRaised => {}
         }
         let expects_more = !self.records.is_complete()
-            || self.hints.pending().any(|node| cx.cluster.reaches(node));
+            || self
+                .hints
+                .pending_nodes()
+                .any(|node| cx.cluster.can_reach(node));
         if expects_more && cx.now.mono < self.deadline {
             return self.wait_for_next_timeout();
         }
-        cx.finish_with(self.origin, Response::Explained(self.explanation(cx)))
+        cx.finish_with(self.origin, Response::Explained(self.build_explanation(cx)))
     }
 
     fn wait_for_next_timeout(&self) -> Flow {
@@ -151,7 +154,7 @@ impl Operation for ExplainOp {
     }
 }
 
-fn describe_copy(
+fn describe_stored_copy(
     cx: &Cx<'_>,
     node: NodeId,
     state: CopyState,
@@ -163,7 +166,7 @@ fn describe_copy(
         node: cx.cluster.node_name(node),
         state: if suspect { CopyState::Suspect } else { state },
         versions: client_versions(version_set),
-        clock: vector_entries(version_set),
+        clock: version_vector_entries(version_set),
         agreement: record.and_then(|record| paxos_report(cx, record)),
     }
 }
@@ -203,7 +206,7 @@ fn client_versions(version_set: Option<&VersionSet>) -> Vec<Version> {
         .collect()
 }
 
-fn vector_entries(version_set: Option<&VersionSet>) -> Vec<(String, u64)> {
+fn version_vector_entries(version_set: Option<&VersionSet>) -> Vec<(String, u64)> {
     let vector = version_set
         .into_iter()
         .flat_map(|c| c.version_vector().iter());

@@ -56,7 +56,7 @@ pub(crate) fn begin(
                 nodes,
                 &CountHints,
                 short_deadline,
-                hint_report::report,
+                hint_report::build_hints_report,
             );
         }
         MaintenanceRequest::Scrub { start } => {
@@ -82,7 +82,7 @@ pub(crate) fn begin(
                 ring,
                 &call,
                 short_deadline,
-                move |cx, responses| repair_status::report(cx, responses, placement),
+                move |cx, responses| repair_status::build_sync_report(cx, responses, placement),
             );
         }
         MaintenanceRequest::Quarantine { node, after } => {
@@ -96,7 +96,7 @@ pub(crate) fn begin(
                 node,
                 &call,
                 deadline,
-                quarantine_listing::report,
+                quarantine_listing::build_listing_response,
             );
         }
         MaintenanceRequest::Discard { node, ids } => {
@@ -132,7 +132,7 @@ pub(crate) fn begin(
         MaintenanceRequest::Finalize => unreachable!("the node routes this request to the ring"),
         MaintenanceRequest::Top => {
             let nodes = status::admitted_members(cx.cluster);
-            let report = top_and_slow_reports::report_top;
+            let report = top_and_slow_reports::report_top_keys;
             poll_nodes(cx, origin, nodes, &AskTopKeys, short_deadline, report);
         }
         MaintenanceRequest::Slow { limit } => {
@@ -149,7 +149,9 @@ pub(crate) fn begin(
                 nodes,
                 &call,
                 short_deadline,
-                move |cx, responses| top_and_slow_reports::report_slow(cx, responses, limit),
+                move |cx, responses| {
+                    top_and_slow_reports::report_slow_requests(cx, responses, limit)
+                },
             );
         }
     }
@@ -166,7 +168,7 @@ fn accept_data_loss(
     let node = find_node_by_name(cx, name)?;
     if node != cx.cluster.me {
         LOST_RANGE_REPORTS_GATE
-            .require_enabled(cx.cluster.version())
+            .require_enabled(cx.cluster.cluster_format_version())
             .map_err(|error| {
                 let message = error.message;
                 invalid_argument_error(format!(

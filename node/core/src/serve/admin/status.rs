@@ -20,13 +20,20 @@ pub(crate) fn begin(cx: &mut Cx<'_>, origin: Origin) {
     let mut members = admitted_members(cx.cluster);
     let former = recently_departed(cx.cluster).map(|member| member.id);
     members.extend(
-        former.filter(|node| !cx.cluster.is_unadmitted(*node) && cx.cluster.reaches(*node)),
+        former.filter(|node| !cx.cluster.is_unadmitted(*node) && cx.cluster.can_reach(*node)),
     );
     let deadline = cx.now.mono + cx.limits.status_wait;
-    poll_nodes(cx, origin, members, &AskStatus, deadline, report);
+    poll_nodes(
+        cx,
+        origin,
+        members,
+        &AskStatus,
+        deadline,
+        build_cluster_status,
+    );
 }
 
-fn report(cx: &Cx<'_>, responses: &Gather<AskStatus>) -> Response {
+fn build_cluster_status(cx: &Cx<'_>, responses: &Gather<AskStatus>) -> Response {
     let mut nodes: Vec<NodeStatus> = Vec::new();
     let members = members(cx.cluster);
     let has_sites = members.iter().any(|member| member.site != members[0].site);
@@ -58,17 +65,17 @@ fn report(cx: &Cx<'_>, responses: &Gather<AskStatus>) -> Response {
         }
         row.weight = member.weight;
         row.owned_millionths = ownership_ppm(cx, member.id);
-        if has_left(cx.cluster, member.id) && row.hints_held == 0 {
+        if has_left_ring(cx.cluster, member.id) && row.hints_held == 0 {
             // Nothing depends on this node any more. It is listed as departed while it runs.
             continue;
         }
         row.state = match state {
             MemberState::Suspect => NodeState::Suspect,
             MemberState::Down => NodeState::Down,
-            MemberState::Up => live_node_state(cx, member.id),
+            MemberState::Up => ring_membership_state(cx, member.id),
         };
         if row.id.is_none()
-            && let Some((update, _)) = cx.cluster.gossip.member(member.id)
+            && let Some((update, _)) = cx.cluster.gossip.latest_member_update(member.id)
             && update.uuid.get() != 0
         {
             row.id = Some(update.uuid.to_string());
@@ -85,7 +92,7 @@ fn report(cx: &Cx<'_>, responses: &Gather<AskStatus>) -> Response {
         node.hints_owed = for_it.map(|(_, count)| count).sum();
     }
     let reply = ClusterStatus {
-        cluster_version: cx.cluster.version(),
+        cluster_version: cx.cluster.cluster_format_version(),
         cluster_name: cx.cluster.name.clone(),
         cluster_id: format!("{:032x}", cx.cluster.id),
         epoch: cx.cluster.ring.epoch().get(),
@@ -124,7 +131,7 @@ fn departed_but_running(
                 address: cluster.with_current_address(member).address,
                 zone: member.zone.clone(),
                 state: NodeState::Leaving,
-                conditions: Vec::from_iter(cluster.membership_condition(member.id)),
+                conditions: Vec::from_iter(cluster.non_member_health_condition(member.id)),
                 ..response.cloned().unwrap_or_default()
             });
         }
@@ -158,14 +165,14 @@ pub(crate) fn admitted_members(cluster: &Cluster) -> Vec<NodeId> {
 }
 
 /// True if the node has left the ring in an orderly way.
-pub(crate) fn has_left(cluster: &Cluster, node: NodeId) -> bool {
+pub(crate) fn has_left_ring(cluster: &Cluster, node: NodeId) -> bool {
     let pending = cluster.pending_members.get(&node);
     pending.is_some_and(|pending| pending.has_left)
 }
 
 /// Returns whether a live node is joining, leaving or staying, by comparing the ring that serves
 /// reads with the newest ring.
-fn live_node_state(cx: &Cx<'_>, node: NodeId) -> NodeState {
+fn ring_membership_state(cx: &Cx<'_>, node: NodeId) -> NodeState {
     let is_in = |ring: &Ring| ring.member(node).is_some();
     match (is_in(&cx.cluster.ring), is_in(&cx.cluster.config.ring)) {
         (true, true) => NodeState::Up,
@@ -174,7 +181,7 @@ fn live_node_state(cx: &Cx<'_>, node: NodeId) -> NodeState {
         (false, false) if cx.cluster.second_ring.as_deref().is_some_and(is_in) => {
             NodeState::Leaving
         }
-        (false, false) if has_left(cx.cluster, node) => NodeState::Leaving,
+        (false, false) if has_left_ring(cx.cluster, node) => NodeState::Leaving,
         (false, _) => NodeState::Joining,
     }
 }

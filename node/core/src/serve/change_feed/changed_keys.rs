@@ -10,7 +10,7 @@ use crate::{
         change_feed::LogPage,
         range_read::{PageExtra, RangePage, ReadRange, Row},
     },
-    model::{key::successor, quorum::Nodes},
+    model::{key::next_store_key, quorum::Nodes},
     runtime::scatter_gather::Gather,
     serve::range_read::merge_pages::MergedPages,
     storage::{RecordKey, change_log::LoggedChange, scan::ScanOrder},
@@ -18,13 +18,13 @@ use crate::{
 
 /// One member's response in a round of a feed request.
 #[derive(Debug)]
-pub(super) struct MemberChanges {
+pub(super) struct ChangesFromMember {
     pub(super) log: LogPage,
     /// The next page of the member's records, during the initial snapshot.
     listing: RangePage,
 }
 
-impl MemberChanges {
+impl ChangesFromMember {
     pub(super) fn from_page(mut listing: RangePage) -> Option<Self> {
         let PageExtra::Log(log) = listing.extra.take()? else {
             return None;
@@ -60,7 +60,7 @@ impl ChangedKeys {
     /// Interleaves the entries of all logs and the snapshot rows, so that even a short page advances each
     /// source. Snapshot rows are used only up to the lowest key at which any member's scan stopped.
     pub(super) fn from_responses(
-        members: &Gather<ReadRange, MemberChanges>,
+        members: &Gather<ReadRange, ChangesFromMember>,
         delivered: &BTreeSet<u64>,
     ) -> Self {
         let mut queues: Vec<Vec<(NodeId, LoggedChange)>> = Vec::new();
@@ -108,7 +108,7 @@ impl ChangedKeys {
     pub(super) fn advance_log_position(
         &self,
         log: &mut LogCursor,
-        response: &MemberChanges,
+        response: &ChangesFromMember,
         delivered: &BTreeSet<u64>,
     ) -> bool {
         let is_passed = |LoggedChange(key, digest): &LoggedChange| {
@@ -131,7 +131,7 @@ impl ChangedKeys {
         let mut listed = response.listing.rows.iter().filter_map(row_as_log_entry);
         log.snapshot_key = match listed.find(|change| !is_passed(change)) {
             Some(LoggedChange(key, _)) => Some(key.store_key()),
-            None => response.listing.last_key.as_deref().map(successor),
+            None => response.listing.last_key.as_deref().map(next_store_key),
         };
         log.directory = Some(response.log.directory);
         let is_at_head = is_all_passed && response.log.is_head && log.snapshot_key.is_none();

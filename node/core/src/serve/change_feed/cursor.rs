@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use quorate_ring::{MEMBERS_MAX, NodeId, NodeUuid, Partition, Phase, RingEpoch, Voter};
+use quorate_ring::{ConfigVoter, MEMBERS_MAX, NodeId, NodeUuid, Partition, Phase, RingEpoch};
 use quorate_wire::{ErrorBody, ErrorCode, FeedPart, FeedRequest, decode_body};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
@@ -166,7 +166,9 @@ impl FeedCursor {
             feed_starts: bucket.info.feed_starts,
             has_unlogged_copies: bucket.info.feed_starts > 0
                 && cluster.config.phase == Phase::Moving,
-            site: cluster.serving_site(&bucket.info).map(str::to_owned),
+            site: cluster
+                .site_serving_local_clients(&bucket.info)
+                .map(str::to_owned),
             epoch: cluster.config.epoch,
             retired_dirs_max: retired_directories_max(cluster, bucket),
             stage: if from_now {
@@ -229,7 +231,9 @@ impl FeedCursor {
             ));
         }
         let site = self.site.as_deref();
-        if let Some(site) = site.filter(|_| site != cluster.serving_site(&bucket.info)) {
+        if let Some(site) =
+            site.filter(|_| site != cluster.site_serving_local_clients(&bucket.info))
+        {
             return Err(resync_error(&format!(
                 "the cursor belongs to site {site}, but this node does not read the bucket from \
                  that site"
@@ -257,13 +261,17 @@ impl FeedCursor {
         Ok(())
     }
 
-    pub(super) fn followed_log(&self, node: NodeId) -> Option<&LogCursor> {
+    pub(super) fn log_cursor_for_node(&self, node: NodeId) -> Option<&LogCursor> {
         self.logs.iter().find(|log| log.node == node)
     }
 
     /// Returns the members whose logs the cursor follows.
-    pub(super) fn followed_members(&self, cluster: &Cluster) -> impl Iterator<Item = Voter> {
-        let is_followed = |voter: &Voter| self.follows_site(cluster, cluster.site_of(voter.node));
+    pub(super) fn members_with_followed_logs(
+        &self,
+        cluster: &Cluster,
+    ) -> impl Iterator<Item = ConfigVoter> {
+        let is_followed =
+            |voter: &ConfigVoter| self.follows_site(cluster, cluster.site_of(voter.node));
         cluster.config.voters.iter().copied().filter(is_followed)
     }
 
@@ -281,7 +289,7 @@ impl FeedCursor {
         let epoch = cluster.config.epoch;
         let is_same_epoch = std::mem::replace(&mut self.epoch, epoch) == epoch;
         let is_covered = !self.has_unlogged_copies || self.stage != FeedStage::Snapshot;
-        let voters: Vec<_> = self.followed_members(cluster).collect();
+        let voters: Vec<_> = self.members_with_followed_logs(cluster).collect();
         for voter in voters
             .into_iter()
             .filter(|voter| voter.uuid != NodeUuid::NONE)
@@ -305,7 +313,7 @@ impl FeedCursor {
     pub(super) fn reset_retired_directory_limit(&mut self, cluster: &Cluster, bucket: &Bucket) {
         let config = &cluster.config;
         let is_stable = config.phase == Phase::Stable
-            && self.logs.len() == self.followed_members(cluster).count();
+            && self.logs.len() == self.members_with_followed_logs(cluster).count();
         if is_stable && self.logs.iter().all(|log| log.is_caught_up) {
             self.retired_dirs_max = retired_directories_max(cluster, bucket);
         }
@@ -327,6 +335,6 @@ fn retired_directories_max(cluster: &Cluster, bucket: &Bucket) -> u64 {
     let half = cluster.partition_quorum(&bucket.info, Partition(0), Threshold::Half);
     cluster
         .config
-        .retired_data_dir_count(cluster.serving_site(&bucket.info))
+        .retired_data_dir_count(cluster.site_serving_local_clients(&bucket.info))
         + half.votes_needed() as u64
 }

@@ -10,16 +10,18 @@ use bytes::Bytes;
 
 use crate::{
     cluster::Cluster,
-    model::key::{prefix_upper_bound, successor},
-    replica::{RecordChange, RecordWrite},
+    model::key::{next_store_key, prefix_upper_bound},
+    replica::{CompletedRecordWrite, PendingRecordWrite},
     runtime::{
         context::Cx,
-        derived_tables::{BACKOFF, DerivedTable, MaintenanceStep, MaintenanceTrigger},
+        derived_tables::{
+            BLOCKED_MAINTENANCE_BACKOFF, DerivedTable, MaintenanceTrigger, NextMaintenanceStep,
+        },
     },
     storage::{
         BucketId, ScanBounds, Table, Write,
         change_log::{self, LogEntry, LogPosition, TrimPositions, state_digest},
-        lost_range::RecordLoss,
+        lost_range::RecordLossEvent,
     },
 };
 
@@ -39,7 +41,7 @@ struct LogStats {
 }
 
 impl LogStats {
-    fn count_entry(&mut self, bytes: usize, at_ms: u64) {
+    fn add_entry_to_stats(&mut self, bytes: usize, at_ms: u64) {
         self.bytes += bytes;
         self.oldest_ms = self.oldest_ms.or(Some(at_ms)).min(Some(at_ms));
     }
@@ -105,7 +107,7 @@ impl DerivedTable for FeedLogs {
             .retain(|bucket, _| !cx.cluster.catalogue.is_dropped(*bucket));
     }
 
-    fn stage_rows(&mut self, cx: &Cx<'_>, write: RecordWrite<'_>, batch: &mut Vec<Write>) {
+    fn stage_rows(&mut self, cx: &Cx<'_>, write: PendingRecordWrite<'_>, batch: &mut Vec<Write>) {
         self.last_staged.1 += 1;
         let key = write.key;
         if !self.retention_ms.contains_key(&key.bucket) {
@@ -121,29 +123,29 @@ impl DerivedTable for FeedLogs {
         let now_ms = cx.estimated_time_ms();
         let entry = change_log::put_log_entry(self.last_staged, now_ms, key, digest);
         let stats = self.stats.entry(key.bucket).or_default();
-        stats.count_entry(entry.size_bytes(), now_ms);
+        stats.add_entry_to_stats(entry.size_bytes(), now_ms);
         stats.newest = self.last_staged;
         batch.push(entry);
     }
 
-    fn on_write_finished(&mut self, _cx: &Cx<'_>, _change: Option<&RecordChange>) {
+    fn on_write_finished(&mut self, _cx: &Cx<'_>, _change: Option<&CompletedRecordWrite>) {
         // If the head ran ahead of the writes, a consumer would skip a later entry and miss its change.
         assert!(self.head < self.last_staged, "only a staged write finishes");
         self.head.1 += 1;
     }
 
-    fn invalidate(&mut self, _cx: &Cx<'_>, loss: RecordLoss) {
+    fn invalidate(&mut self, _cx: &Cx<'_>, loss: RecordLossEvent) {
         match loss {
-            RecordLoss::Gap(_) => self.force_consumer_resync(),
+            RecordLossEvent::Gap(_) => self.force_consumer_resync(),
             // The node has no records any more, so each log is complete from its beginning.
-            RecordLoss::Quarantine => self.floors.clear(),
+            RecordLossEvent::Quarantine => self.floors.clear(),
         }
     }
 
-    fn invalidate_on_disk(&self, loss: RecordLoss) -> Option<Write> {
+    fn invalidate_on_disk(&self, loss: RecordLossEvent) -> Option<Write> {
         (!self.floors.is_empty()).then(|| match loss {
-            RecordLoss::Gap(_) => change_log::store_trim_positions(&self.floors),
-            RecordLoss::Quarantine => change_log::store_trim_positions(&TrimPositions::new()),
+            RecordLossEvent::Gap(_) => change_log::store_trim_positions(&self.floors),
+            RecordLossEvent::Quarantine => change_log::store_trim_positions(&TrimPositions::new()),
         })
     }
 
@@ -152,10 +154,10 @@ impl DerivedTable for FeedLogs {
         cx: &mut Cx<'_>,
         trigger: MaintenanceTrigger<'_>,
         busy: Duration,
-    ) -> MaintenanceStep {
-        let pause = MaintenanceStep::Wait(TRIM_INTERVAL.saturating_sub(busy));
+    ) -> NextMaintenanceStep {
+        let pause = NextMaintenanceStep::Wait(TRIM_INTERVAL.saturating_sub(busy));
         match (trigger, self.work.take()) {
-            (MaintenanceTrigger::Due, _) => self.next_step(cx),
+            (MaintenanceTrigger::Due, _) => self.next_count_or_trim_step(cx),
             (
                 MaintenanceTrigger::Scanned {
                     page: Ok(page),
@@ -190,16 +192,18 @@ impl DerivedTable for FeedLogs {
                 if bytes < PAGE_BYTES / 2 {
                     pause
                 } else {
-                    self.next_step(cx)
+                    self.next_count_or_trim_step(cx)
                 }
             }
             (MaintenanceTrigger::Written, _) => pause,
             (MaintenanceTrigger::Rejected, _) => {
                 self.has_unstored_floors = true;
-                MaintenanceStep::Wait(BACKOFF)
+                NextMaintenanceStep::Wait(BLOCKED_MAINTENANCE_BACKOFF)
             }
             // The scan failed. Retry later, since the store replaces a corrupt file automatically.
-            (MaintenanceTrigger::Scanned { .. }, _) => MaintenanceStep::Wait(BACKOFF),
+            (MaintenanceTrigger::Scanned { .. }, _) => {
+                NextMaintenanceStep::Wait(BLOCKED_MAINTENANCE_BACKOFF)
+            }
         }
     }
 }
@@ -246,7 +250,7 @@ impl FeedLogs {
     }
 
     /// True if no entry after this position has been trimmed or lost.
-    pub(crate) fn is_complete_after(&self, bucket: BucketId, after: LogPosition) -> bool {
+    pub(crate) fn has_all_entries_after(&self, bucket: BucketId, after: LogPosition) -> bool {
         self.floors.get(&bucket).is_none_or(|floor| *floor <= after) && after <= self.head
     }
 
@@ -265,15 +269,15 @@ impl FeedLogs {
     }
 
     /// Returns the next step: counting the entries found at startup, or scanning a log that needs trimming.
-    fn next_step(&mut self, cx: &Cx<'_>) -> MaintenanceStep {
+    fn next_count_or_trim_step(&mut self, cx: &Cx<'_>) -> NextMaintenanceStep {
         if self.has_unstored_floors {
             return self.write_with_trim_positions(Vec::new());
         }
         if let Some(from) = self.count_from.clone() {
-            return self.scan(from, Bytes::new(), LogMaintenanceTask::Counting);
+            return self.start_maintenance_scan(from, Bytes::new(), LogMaintenanceTask::Counting);
         }
         if self.retention_ms.is_empty() && self.stats.is_empty() {
-            return MaintenanceStep::Idle;
+            return NextMaintenanceStep::Idle;
         }
         let all_stats = self.stats.iter();
         let largest = all_stats
@@ -295,11 +299,11 @@ impl FeedLogs {
                 )
             });
         let Some((&bucket, &LogStats { newest, .. })) = largest.or(old) else {
-            return MaintenanceStep::Wait(TRIM_INTERVAL);
+            return NextMaintenanceStep::Wait(TRIM_INTERVAL);
         };
         let from = self.trimmed_up_to.get(&bucket).copied().unwrap_or_default();
         let end = prefix_upper_bound(&bucket.0.to_be_bytes());
-        self.scan(
+        self.start_maintenance_scan(
             from.store_key(bucket),
             end,
             LogMaintenanceTask::Reading { bucket, newest },
@@ -319,36 +323,45 @@ impl FeedLogs {
         self.retention_ms.get(&bucket).is_none_or(has_passed)
     }
 
-    fn scan(&mut self, from: Bytes, end: Bytes, work: LogMaintenanceTask) -> MaintenanceStep {
+    fn start_maintenance_scan(
+        &mut self,
+        from: Bytes,
+        end: Bytes,
+        work: LogMaintenanceTask,
+    ) -> NextMaintenanceStep {
         self.work = Some(work);
-        MaintenanceStep::Scan(
+        NextMaintenanceStep::Scan(
             Table::Feed,
             ScanBounds::new(from, end, PAGE_ITEMS, PAGE_BYTES),
         )
     }
 
     /// Returns a step that stores the trim positions in one batch with `writes`.
-    fn write_with_trim_positions(&mut self, mut writes: Vec<Write>) -> MaintenanceStep {
+    fn write_with_trim_positions(&mut self, mut writes: Vec<Write>) -> NextMaintenanceStep {
         self.has_unstored_floors = false;
         writes.push(change_log::store_trim_positions(&self.floors));
-        MaintenanceStep::Write(writes)
+        NextMaintenanceStep::Write(writes)
     }
 
     /// Adds the scanned entries from before this process started to the statistics of their logs.
-    fn count_existing_entries(&mut self, page: &[(Bytes, Bytes)], more: bool) -> MaintenanceStep {
+    fn count_existing_entries(
+        &mut self,
+        page: &[(Bytes, Bytes)],
+        more: bool,
+    ) -> NextMaintenanceStep {
         for (key, value) in page {
             if let Some(entry) = LogEntry::parse(key, value)
                 && entry.position.0 < self.head.0
             {
                 let stats = self.stats.entry(entry.change.0.bucket).or_default();
-                stats.count_entry(key.len() + value.len(), entry.at_ms);
+                stats.add_entry_to_stats(key.len() + value.len(), entry.at_ms);
             }
         }
         self.count_from = page
             .last()
             .filter(|_| more)
-            .map(|(last, _)| successor(last));
-        MaintenanceStep::Wait(TRIM_INTERVAL / 100)
+            .map(|(last, _)| next_store_key(last));
+        NextMaintenanceStep::Wait(TRIM_INTERVAL / 100)
     }
 
     /// Deletes a log's oldest entries that exceed the retention or the size limit. `ends_at` is the log's
@@ -359,7 +372,7 @@ impl FeedLogs {
         bucket: BucketId,
         page: &[(Bytes, Bytes)],
         ends_at: Option<LogPosition>,
-    ) -> Option<MaintenanceStep> {
+    ) -> Option<NextMaintenanceStep> {
         let mut writes = Vec::new();
         let mut bytes = 0;
         let mut last = None;

@@ -8,7 +8,7 @@ use crate::{
         change_feed::{LogPage, LogRequest},
         range_read::{PAGE_BYTES, PageRejection},
     },
-    model::key::successor,
+    model::key::next_store_key,
     runtime::context::Cx,
     storage::{ScanBounds, change_log::LogEntry},
 };
@@ -44,8 +44,8 @@ pub(crate) fn scan_bounds(
         .after
         .filter(|after| *after < head && logs.may_have_entries_after(bucket, *after));
     Ok(after.map(|after| {
-        let start = successor(&after.store_key(bucket));
-        let end = successor(&head.store_key(bucket));
+        let start = next_store_key(&after.store_key(bucket));
+        let end = next_store_key(&head.store_key(bucket));
         ScanBounds {
             is_urgent: true,
             ..ScanBounds::new(start, end, limit, PAGE_BYTES)
@@ -78,7 +78,7 @@ pub(crate) fn add_entries(
 
 fn check_not_trimmed(logs: &FeedLogs, request: &LogRequest) -> Result<(), PageRejection> {
     match request.after {
-        Some(after) if !logs.is_complete_after(request.interest.bucket, after) => {
+        Some(after) if !logs.has_all_entries_after(request.interest.bucket, after) => {
             Err(PageRejection::LogTrimmed)
         }
         Some(_) | None => Ok(()),

@@ -28,11 +28,11 @@ use super::{
 };
 use crate::{
     cluster::buckets::Bucket,
-    effect::internal_message::OperationNotice,
+    effect::internal_message::LocalResultNotice,
     message::change_feed::{KeyPrefixHash, WatchRequest, WatchScope},
     model::{
         quorum::Threshold,
-        versions::{BadContext, Context, HlcTimestamp},
+        versions::{Context, HlcTimestamp, InvalidContextError},
     },
     replica::OpHandle,
     runtime::{
@@ -43,7 +43,7 @@ use crate::{
     serve::{
         get,
         range_read::query::{QueryOp, is_page_underfilled},
-        validate::{decode_context, invalid_argument_error, resolve_key},
+        validate::{decode_context, invalid_argument_error, resolve_bucket_and_key},
     },
     storage::RecordKey,
 };
@@ -57,7 +57,7 @@ const LONG_WAIT_MS_MAX: u32 = 60_000;
 const RENEWAL_ALIGNMENT: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Copy, Debug)]
-enum WaitPhase {
+enum LongPollPhase {
     /// The waiter waits for a permit, until this instant.
     Queued(Instant),
     /// Waiting for the owners to confirm the watch. At this instant, the read starts regardless.
@@ -78,7 +78,7 @@ struct WatchConfigSnapshot {
 }
 
 impl WatchConfigSnapshot {
-    fn capture_current(cx: &Cx<'_>, watched: &WatchedRead, record_key: &RecordKey) -> Self {
+    fn capture_watch_config(cx: &Cx<'_>, watched: &WatchedRead, record_key: &RecordKey) -> Self {
         Self {
             bucket: cx.cluster.catalogue.find(watched.bucket()).ok(),
             base_epoch: cx.cluster.config.base_epoch,
@@ -90,7 +90,7 @@ impl WatchConfigSnapshot {
 
 /// A client's long poll on a key or a page of items.
 #[derive(Debug)]
-pub(crate) struct WaitOp {
+pub(crate) struct LongPollOp {
     handle: OpHandle,
     origin: Origin,
     watched: WatchedRead,
@@ -105,7 +105,7 @@ pub(crate) struct WaitOp {
     is_notified: bool,
     /// The next round does not begin before this instant.
     next_round_at: Instant,
-    phase: WaitPhase,
+    phase: LongPollPhase,
     /// False for a conditional read that does not wait, and so needs only its read quorum.
     is_long_poll: bool,
     /// How many records this round's read of a page has examined.
@@ -121,7 +121,7 @@ pub(crate) struct WaitOp {
     deadline: Instant,
 }
 
-impl WaitOp {
+impl LongPollOp {
     /// Starts to wait. Fails if the request is invalid.
     pub(crate) fn start(
         cx: &mut Cx<'_>,
@@ -131,11 +131,13 @@ impl WaitOp {
     ) -> Result<Self, ErrorBody> {
         let (record_key, unless) = match &request.watched {
             WatchedRead::Key { get, unless } => (
-                resolve_key(cx, &get.bucket, &get.key, &get.sort)?.1,
+                resolve_bucket_and_key(cx, &get.bucket, &get.key, &get.sort)?.1,
                 unless.as_ref(),
             ),
             WatchedRead::Items { query, .. } => match &query.source {
-                QuerySource::Items(key) => (resolve_key(cx, &query.bucket, key, &[])?.1, None),
+                QuerySource::Items(key) => {
+                    (resolve_bucket_and_key(cx, &query.bucket, key, &[])?.1, None)
+                }
                 QuerySource::Index(_) => {
                     return Err(invalid_argument_error(
                         "waiting is not supported on an index; follow the bucket's feed instead",
@@ -148,7 +150,7 @@ impl WaitOp {
             cluster
                 .context_key
                 .verify_and_decode(cluster.id, &record_key, sealed)
-                == Err(BadContext::NotAuthentic)
+                == Err(InvalidContextError::NotAuthentic)
         };
         let known = match unless {
             // Treat a foreign context as changed, so the caller gets a valid one instead of a fatal error.
@@ -170,7 +172,7 @@ impl WaitOp {
             renew_at: until,
             wait_until: until,
             read_timeout: read_timeout.min(deadline.since(until)),
-            config: WatchConfigSnapshot::capture_current(cx, &request.watched, &record_key),
+            config: WatchConfigSnapshot::capture_watch_config(cx, &request.watched, &record_key),
             watched: request.watched,
             record_key,
             seen_context: known,
@@ -178,7 +180,7 @@ impl WaitOp {
             rounds: 0,
             is_notified: false,
             next_round_at: cx.now.mono,
-            phase: WaitPhase::Reading,
+            phase: LongPollPhase::Reading,
             is_long_poll: request.wait_ms > 0,
             examined: 0,
             soft_deadline: deadline,
@@ -194,7 +196,7 @@ impl WaitOp {
         if self.is_long_poll
             && let Err(until) = acquire_read_permit(cx, self.handle, self.deadline)
         {
-            self.phase = WaitPhase::Queued(until);
+            self.phase = LongPollPhase::Queued(until);
             return;
         }
         self.watches.begin_next_round();
@@ -211,7 +213,7 @@ impl WaitOp {
             .map(|node| cx.rpc_timeout(*node))
             .max()
             .unwrap_or_default();
-        self.phase = WaitPhase::Watching(now + rpc_timeout.min(self.deadline.since(now) / 4));
+        self.phase = LongPollPhase::Watching(now + rpc_timeout.min(self.deadline.since(now) / 4));
         self.send_watch_requests(cx, owners, WatchRequest::Begin);
     }
 
@@ -228,7 +230,9 @@ impl WaitOp {
             self.wait_until = now;
             return self.sleep_until(cx, now);
         }
-        let majority = cx.cluster.quorum(&self.record_key, Threshold::Majority);
+        let majority = cx
+            .cluster
+            .local_client_quorum(&self.record_key, Threshold::Majority);
         let is_watched = self.watches.meets_quorum(&majority);
         // Poll instead if a remote site is read or a value may expire: neither causes a notification.
         let is_remote =
@@ -288,15 +292,17 @@ impl WaitOp {
             return self.on_change_notified(cx);
         }
         self.watches.record_reply(cx, reply);
-        if !matches!(self.phase, WaitPhase::Watching(_)) {
+        if !matches!(self.phase, LongPollPhase::Watching(_)) {
             return self.wait_for_next_timeout();
         }
-        let majority = cx.cluster.quorum(&self.record_key, Threshold::Majority);
+        let majority = cx
+            .cluster
+            .local_client_quorum(&self.record_key, Threshold::Majority);
         let has_confirmed = |node| self.watches.has_responded(node);
         let is_enough = majority.is_met(has_confirmed)
             || majority
                 .missing_voters(has_confirmed)
-                .all(|node| !cx.cluster.reaches(node));
+                .all(|node| !cx.cluster.can_reach(node));
         if is_enough {
             self.begin_read(cx)
         } else {
@@ -305,7 +311,7 @@ impl WaitOp {
     }
 
     fn begin_read(&mut self, cx: &mut Cx<'_>) -> Flow {
-        self.phase = WaitPhase::Reading;
+        self.phase = LongPollPhase::Reading;
         self.examined = 0;
         self.soft_deadline = cx.now.mono + self.deadline.since(cx.now.mono) / 4 * 3;
         self.spawn_read(cx, None)
@@ -333,7 +339,7 @@ impl WaitOp {
         };
         match read {
             Ok(()) => self.wait_for_next_timeout(),
-            Err(error) => self.end(cx, Response::Error(error)),
+            Err(error) => self.release_permit_and_reply(cx, Response::Error(error)),
         }
     }
 
@@ -380,13 +386,13 @@ impl WaitOp {
             self.spawn_read(cx, Some(page))
         } else {
             // Out of time: return the partial page. Its cursor shows that the remainder was not checked.
-            self.end(cx, Response::Query(page))
+            self.release_permit_and_reply(cx, Response::Query(page))
         }
     }
 
     fn finish_if_changed(&mut self, cx: &mut Cx<'_>, response: Response) -> Flow {
         let Some(values) = self.values_if_unchanged(cx, &response) else {
-            return self.end(cx, response);
+            return self.release_permit_and_reply(cx, response);
         };
         let expires_at_ms = values
             .iter()
@@ -415,15 +421,15 @@ impl WaitOp {
                     "{} can reach too few replicas of key {} to watch it for changes. {}",
                     cx.cluster.node_name(cx.cluster.me),
                     self.record_key,
-                    cx.cluster.unreachable_advice()
+                    cx.cluster.advice_for_unreachable_nodes()
                 );
                 let error = ErrorBody::new(ErrorCode::Unavailable, message);
-                return self.end(cx, Response::Error(error));
+                return self.release_permit_and_reply(cx, Response::Error(error));
             }
-            return self.end(cx, Response::Unchanged);
+            return self.release_permit_and_reply(cx, Response::Unchanged);
         }
         cx.wake_permits.release(self.handle);
-        self.phase = WaitPhase::Sleeping(wake.min(self.wait_until));
+        self.phase = LongPollPhase::Sleeping(wake.min(self.wait_until));
         if wake <= cx.now.mono {
             self.register_watches(cx);
         }
@@ -437,35 +443,37 @@ impl WaitOp {
         } else {
             Threshold::Majority
         };
-        let quorum = cx.cluster.quorum(&self.record_key, needed);
-        !quorum.is_met(|node| cx.cluster.reaches(node))
+        let quorum = cx.cluster.local_client_quorum(&self.record_key, needed);
+        !quorum.is_met(|node| cx.cluster.can_reach(node))
     }
 
     fn on_change_notified(&mut self, cx: &mut Cx<'_>) -> Flow {
         self.is_notified = true;
         match self.phase {
-            WaitPhase::Sleeping(_) => self.sleep_until(cx, self.next_round_at),
-            WaitPhase::Queued(_) | WaitPhase::Watching(_) | WaitPhase::Reading => {
+            LongPollPhase::Sleeping(_) => self.sleep_until(cx, self.next_round_at),
+            LongPollPhase::Queued(_) | LongPollPhase::Watching(_) | LongPollPhase::Reading => {
                 self.wait_for_next_timeout()
             }
         }
     }
 
-    fn end(&self, cx: &mut Cx<'_>, response: Response) -> Flow {
+    fn release_permit_and_reply(&self, cx: &mut Cx<'_>, response: Response) -> Flow {
         cx.wake_permits.release(self.handle);
         cx.finish_with(self.origin, response)
     }
 
     fn on_timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
         match self.phase {
-            WaitPhase::Queued(_) => {
+            LongPollPhase::Queued(_) => {
                 let error = report_permit_timeout(cx);
-                self.end(cx, Response::Error(error))
+                self.release_permit_and_reply(cx, Response::Error(error))
             }
-            WaitPhase::Watching(_) => self.begin_read(cx),
-            WaitPhase::Reading => self.end(cx, Response::Error(cancelled_error())),
-            WaitPhase::Sleeping(wake) if cx.now.mono < wake => self.renew_watches(cx, wake),
-            WaitPhase::Sleeping(wake) => self.sleep_until(cx, wake),
+            LongPollPhase::Watching(_) => self.begin_read(cx),
+            LongPollPhase::Reading => {
+                self.release_permit_and_reply(cx, Response::Error(cancelled_error()))
+            }
+            LongPollPhase::Sleeping(wake) if cx.now.mono < wake => self.renew_watches(cx, wake),
+            LongPollPhase::Sleeping(wake) => self.sleep_until(cx, wake),
         }
     }
 }
@@ -490,18 +498,18 @@ fn common_prefix(range: &QueryRange) -> Option<&[u8]> {
         .max_by_key(|prefix| prefix.len())
 }
 
-impl Operation for WaitOp {
+impl Operation for LongPollOp {
     fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
         match input {
             Input::Reply(reply) => self.on_reply(cx, reply),
-            Input::Notice(OperationNotice::ReadResponse(_, response)) => {
+            Input::Notice(LocalResultNotice::ReadResponse(_, response)) => {
                 if let Response::Query(page) = *response {
                     return self.on_query_page(cx, page);
                 }
                 self.finish_if_changed(cx, *response)
             }
-            Input::Notice(OperationNotice::ReadPermit)
-                if matches!(self.phase, WaitPhase::Queued(_)) =>
+            Input::Notice(LocalResultNotice::ReadPermit)
+                if matches!(self.phase, LongPollPhase::Queued(_)) =>
             {
                 self.register_watches(cx);
                 self.wait_for_next_timeout()
@@ -513,24 +521,24 @@ impl Operation for WaitOp {
                     self.record_key.bucket = bucket.id;
                 }
                 let config =
-                    WatchConfigSnapshot::capture_current(cx, &self.watched, &self.record_key);
+                    WatchConfigSnapshot::capture_watch_config(cx, &self.watched, &self.record_key);
                 if config == self.config {
                     return self.wait_for_next_timeout();
                 }
                 self.config = config;
                 self.on_change_notified(cx)
             }
-            Input::Cancel => self.end(cx, Response::Error(cancelled_error())),
+            Input::Cancel => self.release_permit_and_reply(cx, Response::Error(cancelled_error())),
             Input::Notice(_) | Input::GcEpochRaised => self.wait_for_next_timeout(),
         }
     }
 
     fn wait_for_next_timeout(&self) -> Flow {
         Flow::WaitUntil(match self.phase {
-            WaitPhase::Queued(at) | WaitPhase::Watching(at) => at,
-            WaitPhase::Sleeping(at) => at.min(self.renew_at),
+            LongPollPhase::Queued(at) | LongPollPhase::Watching(at) => at,
+            LongPollPhase::Sleeping(at) => at.min(self.renew_at),
             // Let the read time out first, because its error is more specific.
-            WaitPhase::Reading => self.deadline + REREAD_BACKOFF_MAX,
+            LongPollPhase::Reading => self.deadline + REREAD_BACKOFF_MAX,
         })
     }
 

@@ -12,17 +12,17 @@ use quorate_gossip::Instant;
 use quorate_ring::{NodeId, Token};
 use quorate_wire::{
     ErrorBody, ErrorCode, FeedReply, FeedRequest, Limit, QueryItem, Response,
-    feed::{DIGESTS_MAX, WAIT_MS_MAX},
+    feed::{DIGESTS_PER_REQUEST_MAX, WAIT_MS_MAX},
 };
 
 use super::{
-    changed_keys::{ChangedKeys, MemberChanges},
+    changed_keys::{ChangedKeys, ChangesFromMember},
     cursor::{FeedCursor, FeedStage, LogCursor, resync_error},
     watchers::is_notification,
 };
 use crate::{
     cluster::buckets::Bucket,
-    effect::{internal_message::OperationNotice, observability_event::Event},
+    effect::{internal_message::LocalResultNotice, observability_event::Event},
     message::{
         change_feed::LogRequest,
         range_read::{PAGE_BYTES, PageRejection, RangeReadPurpose, ReadRange},
@@ -80,7 +80,7 @@ pub(crate) struct FeedOp {
     quorums: Arc<BTreeSet<Quorum>>,
     round_began: Instant,
     phase: FeedPhase,
-    members: Gather<ReadRange, MemberChanges>,
+    members: Gather<ReadRange, ChangesFromMember>,
     changed: ChangedKeys,
     /// The sequence number of this round's first read. Responses to earlier reads are ignored.
     first_read_number: usize,
@@ -99,7 +99,7 @@ pub(super) fn long_poll_deadline(cx: &Cx<'_>, wait_ms: u32, deadline: Instant) -
 }
 
 /// Acquires one of the permits that limit concurrent reads by long polls. If none is free, queues the
-/// operation for a [`OperationNotice::ReadPermit`], and returns the deadline for that wait as the error.
+/// operation for a [`LocalResultNotice::ReadPermit`], and returns the deadline for that wait as the error.
 pub(super) fn acquire_read_permit(
     cx: &mut Cx<'_>,
     handle: OpHandle,
@@ -118,7 +118,7 @@ pub(super) fn acquire_read_permit(
 /// Records that an operation timed out waiting for a read permit, and returns the error for the client.
 pub(super) fn report_permit_timeout(cx: &mut Cx<'_>) -> ErrorBody {
     let limit = Limit::RequestsInFlight;
-    cx.out.event(Event::Rejected { limit });
+    cx.out.emit_event(Event::Rejected { limit });
     let message = format!("too many waiting requests are reading at once (limit {limit})");
     ErrorBody::overloaded(limit, message).not_applied()
 }
@@ -141,9 +141,11 @@ impl FeedOp {
         origin: Origin,
         request: FeedRequest,
     ) -> Result<Self, ErrorBody> {
-        if !(1..=KEYS_PAGE_MAX).contains(&request.limit) || request.digests.len() > DIGESTS_MAX {
+        if !(1..=KEYS_PAGE_MAX).contains(&request.limit)
+            || request.digests.len() > DIGESTS_PER_REQUEST_MAX
+        {
             return Err(invalid_argument_error(format!(
-                "limit must be 1 to {KEYS_PAGE_MAX}, and at most {DIGESTS_MAX} digests are allowed"
+                "limit must be 1 to {KEYS_PAGE_MAX}, and at most {DIGESTS_PER_REQUEST_MAX} digests are allowed"
             )));
         }
         let bucket = find_bucket_with_feed(cx, &request.bucket)?;
@@ -206,7 +208,7 @@ impl FeedOp {
         self.round_began = now;
         self.phase = FeedPhase::FetchingLogs(now + self.phase_timeout(cx));
         self.members
-            .set_timer(cx, ResendTimer::new(self.rpc_timeout(cx)));
+            .start_resend_timer(cx, ResendTimer::new(self.rpc_timeout(cx)));
         self.request_changed_keys(cx);
     }
 
@@ -227,7 +229,7 @@ impl FeedOp {
     /// Returns the reachable members that have not responded in this round.
     fn awaited_members(&self, cx: &Cx<'_>) -> impl Iterator<Item = NodeId> {
         let members = self.cursor.logs.iter().map(|log| log.node);
-        members.filter(|node| !self.members.has_responded(*node) && cx.cluster.reaches(*node))
+        members.filter(|node| !self.members.has_responded(*node) && cx.cluster.can_reach(*node))
     }
 
     /// Requests the next log entries and snapshot rows from the reachable members that have not responded.
@@ -236,7 +238,7 @@ impl FeedOp {
         let starts_watch = cx.now.mono < self.wait_until;
         let limit = self.request.limit as usize;
         for log in &self.cursor.logs {
-            if !self.members.has_responded(log.node) && cx.cluster.reaches(log.node) {
+            if !self.members.has_responded(log.node) && cx.cluster.can_reach(log.node) {
                 let kind = RangeReadPurpose::Changes(LogRequest {
                     interest,
                     after: log.after,
@@ -253,20 +255,20 @@ impl FeedOp {
         }
     }
 
-    fn is_majority(&self, counts: impl Fn(NodeId) -> bool) -> bool {
+    fn meets_all_quorums(&self, counts: impl Fn(NodeId) -> bool) -> bool {
         self.quorums.iter().all(|quorum| quorum.is_met(&counts))
     }
 
-    fn has_majority(&self) -> bool {
-        self.is_majority(|node| self.members.has_responded(node))
+    fn has_majority_responded(&self) -> bool {
+        self.meets_all_quorums(|node| self.members.has_responded(node))
     }
 
     fn on_reply(&mut self, cx: &mut Cx<'_>, reply: Reply) -> Flow {
         if self.members.is_current_rpc(reply.id) && is_notification(&reply) {
             return self.on_change_notified(cx);
         }
-        match self.members.accept_reply(cx, reply) {
-            Some((from, Ok(page))) => match MemberChanges::from_page(page) {
+        match self.members.unpack_awaited_reply(cx, reply) {
+            Some((from, Ok(page))) => match ChangesFromMember::from_page(page) {
                 Some(response) => self.on_changed_keys(cx, from, response),
                 None => self.wait_for_next_timeout(),
             },
@@ -283,7 +285,12 @@ impl FeedOp {
         }
     }
 
-    fn on_changed_keys(&mut self, cx: &mut Cx<'_>, from: NodeId, response: MemberChanges) -> Flow {
+    fn on_changed_keys(
+        &mut self,
+        cx: &mut Cx<'_>,
+        from: NodeId,
+        response: ChangesFromMember,
+    ) -> Flow {
         let FeedPhase::FetchingLogs(until) = self.phase else {
             // The response is too late for this round, but any entries in it should trigger another round.
             return if response.log.entries.is_empty() {
@@ -297,7 +304,7 @@ impl FeedOp {
             log.directory
                 .is_none_or(|known| known == response.log.directory)
         };
-        let Some(log) = self.cursor.followed_log(from).filter(is_same) else {
+        let Some(log) = self.cursor.log_cursor_for_node(from).filter(is_same) else {
             return self.wait_for_next_timeout();
         };
         if log.after.is_none() && !self.is_first_round {
@@ -307,10 +314,10 @@ impl FeedOp {
         }
         self.members.record_response(from, response);
         if self.awaited_members(cx).next().is_none() {
-            return self.begin_reads(cx);
+            return self.begin_changed_key_reads(cx);
         }
         // Shorten the wait after a majority, except in the first round, where a missing log risks a resync.
-        if !self.is_first_round && self.has_majority() {
+        if !self.is_first_round && self.has_majority_responded() {
             let now = cx.now.mono;
             self.phase = FeedPhase::FetchingLogs(
                 until.min(now + now.since(self.round_began) + self.rpc_timeout(cx)),
@@ -319,8 +326,8 @@ impl FeedOp {
         self.wait_for_next_timeout()
     }
 
-    fn begin_reads(&mut self, cx: &mut Cx<'_>) -> Flow {
-        if self.is_first_round && !self.has_majority() {
+    fn begin_changed_key_reads(&mut self, cx: &mut Cx<'_>) -> Flow {
+        if self.is_first_round && !self.has_majority_responded() {
             return self.fail_without_majority(cx);
         }
         self.changed = ChangedKeys::from_responses(&self.members, &self.delivered);
@@ -364,7 +371,7 @@ impl FeedOp {
         if *in_flight > 0 {
             self.wait_for_next_timeout()
         } else {
-            self.end_round(cx)
+            self.advance_cursor_after_round(cx)
         }
     }
 
@@ -389,9 +396,11 @@ impl FeedOp {
             };
             // The first key is exempt from the page size limit, so that each page makes progress.
             changed.is_read = (at == 0 || self.page_bytes < PAGE_BYTES_MAX)
-                && cx.reserve_memory(&mut self.origin, change.bytes()).is_ok();
+                && cx
+                    .reserve_memory(&mut self.origin, change.estimated_size())
+                    .is_ok();
             if changed.is_read && digest.is_none_or(|digest| self.delivered.insert(digest)) {
-                self.page_bytes += change.bytes();
+                self.page_bytes += change.estimated_size();
                 self.page.changes.push(change);
                 self.page.digests.extend(digest);
             }
@@ -400,7 +409,7 @@ impl FeedOp {
     }
 
     /// Advances the cursor. Then either responds, or continues until there is something to return.
-    fn end_round(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn advance_cursor_after_round(&mut self, cx: &mut Cx<'_>) -> Flow {
         let mut at_head = BTreeSet::new();
         let mut has_moved = false;
         for log in &mut self.cursor.logs {
@@ -424,15 +433,16 @@ impl FeedOp {
             .reset_retired_directory_limit(cx.cluster, &self.bucket);
         let is_caught_up = |node| {
             self.cursor
-                .followed_log(node)
+                .log_cursor_for_node(node)
                 .is_some_and(|log| log.is_caught_up)
         };
         let before = self.cursor.stage;
-        self.page.current = self.is_majority(|node| at_head.contains(&node));
-        self.page.snapshot_ends = before == FeedStage::Snapshot && self.is_majority(is_caught_up);
+        self.page.current = self.meets_all_quorums(|node| at_head.contains(&node));
+        self.page.snapshot_ends =
+            before == FeedStage::Snapshot && self.meets_all_quorums(is_caught_up);
         self.page.unresponsive = self.unresponsive_members(cx);
         // Without a majority, the cursor can advance indefinitely while the feed never becomes current.
-        let has_progressed = has_moved && self.has_majority();
+        let has_progressed = has_moved && self.has_majority_responded();
         self.page.stalled = !self.page.current && !has_progressed;
         if self.page.current {
             self.cursor.stage = FeedStage::Current;
@@ -450,21 +460,24 @@ impl FeedOp {
         } else if has_caught_up
             || !self.page.changes.is_empty()
             || self.wait_until <= now && (has_moved || self.page.current)
-            || !has_moved && !self.is_majority(|node| cx.cluster.reaches(node))
+            || !has_moved && !self.meets_all_quorums(|node| cx.cluster.can_reach(node))
         {
             return self.reply_with_page(cx);
         }
         if has_moved || self.is_notified && self.page.current && now < self.wait_until {
             self.begin_round(cx);
         } else if self.page.current && are_all_at_head {
-            self.pause(cx, self.wait_until);
+            self.release_permit_and_pause(cx, self.wait_until);
         } else {
-            self.pause(cx, now + STALL_BACKOFF.min(self.deadline.since(now) / 2));
+            self.release_permit_and_pause(
+                cx,
+                now + STALL_BACKOFF.min(self.deadline.since(now) / 2),
+            );
         }
         self.wait_for_next_timeout()
     }
 
-    fn pause(&mut self, cx: &mut Cx<'_>, until: Instant) {
+    fn release_permit_and_pause(&mut self, cx: &mut Cx<'_>, until: Instant) {
         cx.wake_permits.release(self.handle);
         self.phase = FeedPhase::Paused(until);
     }
@@ -483,7 +496,7 @@ impl FeedOp {
     fn unresponsive_members(&self, cx: &Cx<'_>) -> Vec<String> {
         let members = self
             .cursor
-            .followed_members(cx.cluster)
+            .members_with_followed_logs(cx.cluster)
             .map(|voter| voter.node);
         cx.cluster
             .node_names(members.filter(|node| !self.members.has_responded(*node)))
@@ -530,7 +543,9 @@ impl FeedOp {
                 return self.fail(cx, error);
             }
             _ if self.deadline <= now => return self.fail_with_timeout(cx),
-            FeedPhase::FetchingLogs(until) if until <= now => return self.begin_reads(cx),
+            FeedPhase::FetchingLogs(until) if until <= now => {
+                return self.begin_changed_key_reads(cx);
+            }
             FeedPhase::FetchingLogs(_) if self.members.back_off_if_due(cx) => {
                 self.request_changed_keys(cx);
             }
@@ -558,10 +573,10 @@ impl Operation for FeedOp {
     fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
         match input {
             Input::Reply(reply) => self.on_reply(cx, reply),
-            Input::Notice(OperationNotice::ReadResponse(number, response)) => {
+            Input::Notice(LocalResultNotice::ReadResponse(number, response)) => {
                 self.on_key_read(cx, number, *response)
             }
-            Input::Notice(OperationNotice::ReadPermit)
+            Input::Notice(LocalResultNotice::ReadPermit)
                 if matches!(self.phase, FeedPhase::Queued(_)) =>
             {
                 self.begin_round(cx);

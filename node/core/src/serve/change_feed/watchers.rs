@@ -15,7 +15,7 @@ use crate::{
         Message, RpcId, TrafficClass,
         change_feed::{KeyPrefixHash, WatchRequest, WatchScope},
     },
-    replica::{OpHandle, RecordChange},
+    replica::{CompletedRecordWrite, OpHandle},
     runtime::{
         context::Cx,
         operation_table::{Reply, ReplyBody},
@@ -149,7 +149,7 @@ impl Watchers {
     }
 
     /// Notifies the watchers of a record that the store has written.
-    pub(crate) fn notify_of_change(&mut self, cx: &mut Cx<'_>, change: &RecordChange) {
+    pub(crate) fn notify_of_change(&mut self, cx: &mut Cx<'_>, change: &CompletedRecordWrite) {
         let record = &change.location.key;
         let mut watchers = self.watchers_of_record(record).peekable();
         if watchers.peek().is_none()

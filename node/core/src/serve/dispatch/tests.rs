@@ -30,7 +30,7 @@ use crate::{
 
 /// Counts the `Fetch` messages that the node has sent to find out whether a write was applied.
 fn fetch_count(fixture: &mut Fixture) -> usize {
-    let fetches = fixture.take_sent(|message| match message {
+    let fetches = fixture.take_sent_messages(|message| match message {
         Message::Fetch {
             request: Fetch {
                 digest_threshold, ..
@@ -44,7 +44,7 @@ fn fetch_count(fixture: &mut Fixture) -> usize {
 
 fn forward_count(fixture: &mut Fixture) -> usize {
     let forwards =
-        fixture.take_sent(|message| matches!(message, Message::Forward(_)).then_some(()));
+        fixture.take_sent_messages(|message| matches!(message, Message::Forward(_)).then_some(()));
     forwards.len()
 }
 
@@ -83,7 +83,7 @@ fn forward_to_replica(fixture: &mut Fixture, key: &str, gc_epoch: GcEpoch) {
 
 /// Counts the node's `StaleEpoch` rejections, sent to peers that missed a ring change or a tombstone GC.
 fn stale_epoch_count(fixture: &mut Fixture) -> usize {
-    let stale = fixture.take_sent(|message| match message {
+    let stale = fixture.take_sent_messages(|message| match message {
         Message::Ring {
             message: RingMessage::StaleEpoch(_),
             ..
@@ -141,11 +141,11 @@ fn late_write_reads_replicas_before_applying() {
     let now = fixture.now.wall_ms;
     fixture.put(&key, |write| write.issued_ms = now - 100);
     assert_eq!(fetch_count(&mut fixture), 0);
-    assert_eq!(fixture.take_replicates().len(), 2);
+    assert_eq!(fixture.take_replicate_messages().len(), 2);
     fixture.put(&key, |write| write.issued_ms = now - 1_000);
     assert_eq!(fetch_count(&mut fixture), 1, "the second read is local");
     assert!(
-        fixture.take_replicates().is_empty(),
+        fixture.take_replicate_messages().is_empty(),
         "no version is created yet"
     );
 }
@@ -194,12 +194,18 @@ fn low_disk_forwards_puts_but_coordinates_deletes() {
     });
     fixture.put(&key, |_| {});
     assert_eq!(
-        (forward_count(&mut fixture), fixture.take_replicates().len()),
+        (
+            forward_count(&mut fixture),
+            fixture.take_replicate_messages().len()
+        ),
         (1, 0)
     );
     fixture.delete(&key, None);
     assert_eq!(
-        (forward_count(&mut fixture), fixture.take_replicates().len()),
+        (
+            forward_count(&mut fixture),
+            fixture.take_replicate_messages().len()
+        ),
         (0, 2)
     );
 }
@@ -230,7 +236,7 @@ fn drained_node_serves_peers_but_rejects_clients() {
     assert_eq!(fixture.error_code(get), "overloaded");
     forward_to_replica(&mut fixture, &key, GcEpoch::ZERO);
     assert_eq!(
-        fixture.take_replicates().len(),
+        fixture.take_replicate_messages().len(),
         2,
         "it coordinates for another node"
     );
@@ -244,7 +250,7 @@ fn duplicated_forward_is_executed_once() {
     let key = fixture.key_by_ownership(true);
     forward_to_replica(&mut fixture, &key, GcEpoch::ZERO);
     forward_to_replica(&mut fixture, &key, GcEpoch::ZERO);
-    assert_eq!(fixture.take_replicates().len(), 2);
+    assert_eq!(fixture.take_replicate_messages().len(), 2);
 }
 
 #[test]
@@ -258,7 +264,10 @@ fn non_replica_rejects_forwarded_write() {
         "the two nodes have different rings"
     );
     assert_eq!(
-        (forward_count(&mut fixture), fixture.take_replicates().len()),
+        (
+            forward_count(&mut fixture),
+            fixture.take_replicate_messages().len()
+        ),
         (0, 0)
     );
 }
@@ -273,16 +282,16 @@ fn forwarded_write_with_stale_gc_epoch_is_rejected() {
         .shared
         .replica
         .gc_epochs
-        .raise(slot, GcEpoch::new(5));
+        .commit_epoch_raise(slot, GcEpoch::new(5));
     forward_to_replica(&mut fixture, &key, GcEpoch::new(4));
     assert_eq!(
         (
             stale_epoch_count(&mut fixture),
-            fixture.take_replicates().len()
+            fixture.take_replicate_messages().len()
         ),
         (1, 0)
     );
-    let sent_epochs = fixture.take_sent(|message| match message {
+    let sent_epochs = fixture.take_sent_messages(|message| match message {
         Message::Gc {
             body: GcMessage::StaleGcEpoch { gc_epoch, .. },
             ..
@@ -308,7 +317,11 @@ fn write_with_old_op_id_date_reads_replicas_first() {
         fixture.put("k", |write| {
             write.op_id = Bytes::copy_from_slice(&id.to_be_bytes());
         });
-        assert_eq!(fixture.take_replicates().len(), copies, "{age_ms} ms");
+        assert_eq!(
+            fixture.take_replicate_messages().len(),
+            copies,
+            "{age_ms} ms"
+        );
     }
 }
 
@@ -336,7 +349,7 @@ fn reads_of_freed_bucket_generation_are_rejected() {
     let mut catalogue = Catalogue::with_default_bucket(3);
     let mut change = |change| {
         catalogue
-            .change_bulk_loads(node_id(1), "default", &change, epoch)
+            .apply_bulk_load_change(node_id(1), "default", &change, epoch)
             .unwrap()
     };
     let begun = change(BulkLoadChange::Begin {

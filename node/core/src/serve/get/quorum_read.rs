@@ -33,7 +33,7 @@ use self::replica_call::{FetchResult, FetchedCopy, ReadCall};
 use crate::{
     cluster::{hybrid_clock::unknown_time_error, key_owners::QuorumSiteScope},
     effect::{
-        internal_message::{OperationNotice, ReadOutcome, RepairFailure, RepairOutcome},
+        internal_message::{LocalResultNotice, ReadOutcome, RepairFailure, RepairOutcome},
         observability_event::Event,
     },
     message::fetch_record::Fetch,
@@ -46,13 +46,14 @@ use crate::{
     runtime::{
         context::{Cx, Origin},
         operation_table::{
-            ExclusiveKeyRole, Flow, GcEpochSlots, Input, Operation, OperationFlags, cancelled_error,
+            ExclusiveKeyRole, Flow, HeldGcEpochSlots, Input, Operation, OperationFlags,
+            cancelled_error,
         },
         scatter_gather::Gather,
     },
     serve::{
         add_omitted_conflicts, latency_probe::probe_slow_replica, to_version_with_conflicts,
-        validate::check_not_dropped,
+        validate::check_bucket_not_dropped,
     },
     storage::{
         RecordKey, change_log::state_digest, data_dir_identity::process_state::Lifecycle,
@@ -236,7 +237,7 @@ impl ReadOp {
             .replica
             .cached_record_for_read(&op.record_key)
             .filter(|_| !op.is_corruption_recovery());
-        cx.latencies.hedging.record_read();
+        cx.latencies.hedging.add_credit_for_read();
         if !op.fetch_initial_quorum(cx) {
             return Err(cx.cluster.unavailable_error(
                 op.record_key.bucket,
@@ -251,7 +252,7 @@ impl ReadOp {
 
     /// Sends the request to just enough nodes for the quorum. False if too few are reachable.
     fn fetch_initial_quorum(&mut self, cx: &mut Cx<'_>) -> bool {
-        let reaches = |node| cx.cluster.reaches(node);
+        let reaches = |node| cx.cluster.can_reach(node);
         let lacking = self.quorum.votes_missing(reaches);
         self.fallbacks.clear();
         if lacking > 0 {
@@ -269,7 +270,7 @@ impl ReadOp {
         self.repair_quorum = self.current_repair_quorum(cx);
         let mut order = cx.reachable_by_latency(self.quorum.owners());
         order.sort_by_key(|node| !self.nodes_that_reported_change().contains(node));
-        let mut order = self.quorum.shortest_quorum(order);
+        let mut order = self.quorum.shortest_prefix_with_quorum(order);
         let others: Nodes = self
             .nodes_that_reported_change()
             .iter()
@@ -322,7 +323,7 @@ impl ReadOp {
         let needs_both_rings = matches!(self.reader, ReadRequester::Client { .. })
             && (!self.rules.sloppy
                 || !joint.is_joint()
-                || joint.is_met(|node| cx.cluster.reaches(node)));
+                || joint.is_met(|node| cx.cluster.can_reach(node)));
         if needs_both_rings {
             joint
         } else {
@@ -356,11 +357,11 @@ impl ReadOp {
             self.calls.call(cx, node, call);
         } else if node == cx.cluster.me {
             // Read locally with a job, because a loopback message would have to be decoded again.
-            cx.submit_job(self.handle, &self.record_key, Job::Read);
+            cx.submit_replica_job(self.handle, &self.record_key, Job::Read);
             self.calls.mark_pending(cx, node, call);
         } else {
-            call.fetch.cached_hash = self.cached.as_deref().map(StoredRecord::fingerprint);
-            cx.latencies.record_request(node, sent);
+            call.fetch.cached_hash = self.cached.as_deref().map(StoredRecord::encoded_bytes_hash);
+            cx.latencies.record_request_sent(node, sent);
             self.calls.call(cx, node, call);
         }
     }
@@ -389,16 +390,16 @@ impl ReadOp {
         self.calls
             .record_response(node, FetchResult::Copy { copy, counts });
         match self.phase {
-            ReadPhase::Gathering => self.check_quorum(cx),
+            ReadPhase::Gathering => self.advance_toward_quorum(cx),
             ReadPhase::Repairing { .. } => self.on_copy_while_repairing(cx, node),
         }
     }
 
     /// Records that a node has no usable copy of the key.
-    fn record_failure(&mut self, cx: &mut Cx<'_>, node: NodeId) -> Flow {
+    fn record_failed_fetch(&mut self, cx: &mut Cx<'_>, node: NodeId) -> Flow {
         self.calls.record_response(node, FetchResult::Failed);
         match self.phase {
-            ReadPhase::Gathering => self.check_quorum(cx),
+            ReadPhase::Gathering => self.advance_toward_quorum(cx),
             ReadPhase::Repairing { .. } => {
                 self.fetch_from_next_replica(cx);
                 self.wait_for_next_timeout()
@@ -457,7 +458,7 @@ impl ReadOp {
     }
 
     /// Contacts more nodes if the quorum is not met. Otherwise merges the responses, and repairs or replies.
-    fn check_quorum(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn advance_toward_quorum(&mut self, cx: &mut Cx<'_>) -> Flow {
         assert!(
             matches!(self.phase, ReadPhase::Gathering),
             "the result of a read is fixed once its repair has begun"
@@ -466,8 +467,8 @@ impl ReadOp {
         if lacking > 0 {
             let expected = self
                 .calls
-                .pending()
-                .filter(|node| !self.is_unavailable(cx, *node))
+                .pending_nodes()
+                .filter(|node| !self.is_node_unavailable(cx, *node))
                 .count();
             if expected < lacking && !self.fetch_from_another(cx) && self.calls.is_complete() {
                 return self.fail_without_quorum(cx);
@@ -491,13 +492,13 @@ impl ReadOp {
             .iter()
             .find(|node| !self.has_responded(**node))
         {
-            return if self.has_node_failed(*notifier) || !cx.cluster.reaches(*notifier) {
+            return if self.has_node_failed(*notifier) || !cx.cluster.can_reach(*notifier) {
                 self.fail_without_quorum(cx)
             } else {
                 self.wait_for_next_timeout()
             };
         }
-        if let Some(flow) = self.ensure_session_covered(cx) {
+        if let Some(flow) = self.ensure_not_older_than_session(cx) {
             return flow;
         }
         if let Some(agreed) = self
@@ -510,7 +511,7 @@ impl ReadOp {
             Ok(Some(merged)) => self.repair_stale(cx, merged),
             Ok(None) => self.wait_for_next_timeout(),
             Err(_) => {
-                cx.out.event(Event::EqualDotsDiffer {
+                cx.out.emit_event(Event::EqualDotsDiffer {
                     key: self.record_key.clone(),
                     from: cx.cluster.me,
                 });
@@ -549,7 +550,10 @@ impl ReadOp {
         }
         if self.responses_still_needed(cx) == 0 {
             // A quorum responded, but lacks versions that the client has seen, or sent only digests.
-            if self.session_vector().is_some_and(|seen| !seen.is_empty()) {
+            if self
+                .session_version_vector()
+                .is_some_and(|seen| !seen.is_empty())
+            {
                 return self.fail_older_than_session(cx);
             }
             let key = &self.record_key;
@@ -559,7 +563,7 @@ impl ReadOp {
         if self.fallback_response_count() > 0 && self.lacks_required_fallback_value() {
             return self.finish_read(cx, Err(self.only_empty_fallbacks_error(cx)));
         }
-        let failed = |node: &NodeId| self.calls.was_called(*node) || !cx.cluster.reaches(*node);
+        let failed = |node: &NodeId| self.calls.was_called(*node) || !cx.cluster.can_reach(*node);
         let others = self
             .quorum
             .missing_voters(|node| self.counts_for_quorum(node))
@@ -602,7 +606,7 @@ impl ReadOp {
                     Err(error) => ReadOutcome::Failed(error),
                 };
                 cx.out
-                    .notify_operation(*parent, OperationNotice::Read(outcome));
+                    .notify_operation(*parent, LocalResultNotice::Read(outcome));
             }
             ReadRequester::Client { origin, .. } => {
                 let reply = result.and_then(|merged| self.build_reply(cx, merged));
@@ -615,7 +619,8 @@ impl ReadOp {
     fn build_reply(&self, cx: &Cx<'_>, merged: &VersionSet) -> Result<GetReply, ErrorBody> {
         // A feed still shows expired values, and reports their later removal as a separate change.
         let now_ms = if self.nodes_that_reported_change().is_empty() {
-            cx.time_for_expiry(merged).ok_or_else(unknown_time_error)?
+            cx.now_for_expiry_check(merged)
+                .ok_or_else(unknown_time_error)?
         } else {
             0
         };
@@ -639,7 +644,7 @@ impl ReadOp {
             // The cluster has not accepted this node's data directory yet, so ignore the local record.
             // It may hold a deleted value whose tombstone the other replicas have purged.
             JobResult::Read(_) if !cx.counts_toward_quorums() => {
-                self.record_failure(cx, cx.cluster.me)
+                self.record_failed_fetch(cx, cx.cluster.me)
             }
             JobResult::Read(state) => {
                 let me = cx.cluster.me;
@@ -663,12 +668,12 @@ impl ReadOp {
                     LocalRecord::Unreadable => {
                         self.is_local_suspect = true;
                         self.saw_corruption = true;
-                        self.record_failure(cx, me)
+                        self.record_failed_fetch(cx, me)
                     }
                 }
             }
             JobResult::Rejected(rejection) => match self.phase {
-                ReadPhase::Gathering => self.record_failure(cx, cx.cluster.me),
+                ReadPhase::Gathering => self.record_failed_fetch(cx, cx.cluster.me),
                 ReadPhase::Repairing { .. } => {
                     let why = if let Rejection::Limit(limit) = rejection {
                         RepairFailure::Limit(limit)
@@ -693,7 +698,7 @@ impl ReadOp {
     /// Restarts the read after a ring change, if the owners differ or a repair is under way.
     fn on_config_changed(&mut self, cx: &mut Cx<'_>) -> Flow {
         if matches!(self.reader, ReadRequester::Client { .. })
-            && let Err(error) = check_not_dropped(cx, self.record_key.bucket)
+            && let Err(error) = check_bucket_not_dropped(cx, self.record_key.bucket)
         {
             return self.finish_read(cx, Err(error));
         }
@@ -719,7 +724,8 @@ pub(crate) fn to_get_reply(
         cx,
         key,
         state,
-        cx.time_for_expiry(state).ok_or_else(unknown_time_error)?,
+        cx.now_for_expiry_check(state)
+            .ok_or_else(unknown_time_error)?,
     ))
 }
 
@@ -736,13 +742,13 @@ pub(crate) fn feed_dedup_digest(
 }
 
 fn to_get_reply_at(cx: &Cx<'_>, key: &RecordKey, state: &VersionSet, now_ms: u64) -> GetReply {
-    let state = state.visible_at(now_ms);
+    let state = state.state_visible_at(now_ms);
     let live = state.visible_values(now_ms);
     let cluster = cx.cluster;
     let seal = || {
         cluster
             .context_key
-            .encode_with_mac(cluster.id, key, &state.context_at(now_ms))
+            .encode_with_mac(cluster.id, key, &state.context_at_time(now_ms))
     };
     GetReply {
         siblings: live
@@ -757,8 +763,8 @@ impl Operation for ReadOp {
     fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
         match input {
             Input::Reply(reply) => self.on_reply(cx, reply),
-            Input::Notice(OperationNotice::JobDone(done)) => self.on_local_result(cx, done),
-            Input::Notice(OperationNotice::Repaired(RepairOutcome { replica, rejection })) => {
+            Input::Notice(LocalResultNotice::JobDone(done)) => self.on_local_result(cx, done),
+            Input::Notice(LocalResultNotice::Repaired(RepairOutcome { replica, rejection })) => {
                 match rejection {
                     None => self.on_repair_done(cx, replica),
                     Some(why) => self.on_repair_rejected(cx, replica, why),
@@ -784,7 +790,7 @@ impl Operation for ReadOp {
         };
         let recovery = || ExclusiveKeyRole::Recovery(self.record_key.clone());
         OperationFlags {
-            gc_slots: GcEpochSlots::for_token(self.record_key.token),
+            gc_slots: HeldGcEpochSlots::gc_slot_of_token(self.record_key.token),
             role: self.is_corruption_recovery().then(recovery),
             counts_local_acks: true,
             ..of_reader

@@ -51,7 +51,7 @@ fn put(fixture: &mut Fixture, term: &str, context: Option<Bytes>) -> u64 {
 
 fn replace(fixture: &mut Fixture, term: &str) {
     let get = fixture.get("key", 1);
-    let context = fixture.expect_read(get).context.clone();
+    let context = fixture.expect_get_reply(get).context.clone();
     let request = put(fixture, term, context);
     fixture.expect_written(request);
 }
@@ -134,7 +134,7 @@ fn half_built() -> Fixture {
     let mut fixture = Fixture::new(1);
     let document = format!("{{{:DOCUMENT_BYTES$}}}", r#""a":"x","b":"y""#);
     for key in (0..100).map(|key| key.to_string()) {
-        fixture.store_raw(&key, fixture.peer_record(&key, &document));
+        fixture.store_raw_record(&key, fixture.record_written_by_peer(&key, &document));
     }
     fixture.restart();
     fixture.advance_ms(5_000);

@@ -19,7 +19,7 @@ use crate::{
         gc_epoch::GcEpoch,
         versions::tests::fixtures::{dot_allocator, put},
     },
-    node::fixture::{Fixture, node_id, record},
+    node::fixture::{Fixture, encoded_record, node_id},
     storage::{
         RecordKey, data_dir_identity::member_incarnations::DataDirVerdict, gc_epochs::slot_of_token,
     },
@@ -48,7 +48,7 @@ fn replicate(
 }
 
 fn verdict(fixture: &mut Fixture) -> Option<WriteAck> {
-    let verdicts = fixture.take_sent(|message| match message {
+    let verdicts = fixture.take_sent_messages(|message| match message {
         Message::Replicated { verdict, .. } => Some(verdict.clone()),
         _ => None,
     });
@@ -73,7 +73,7 @@ fn fetch(
         },
     };
     fixture.receive(2, fetch);
-    let responses = fixture.take_sent(|message| match message {
+    let responses = fixture.take_sent_messages(|message| match message {
         Message::Fetched {
             reply:
                 FetchReply {
@@ -97,7 +97,7 @@ fn fetch(
 fn replica_acks_only_after_disk_write() {
     let mut fixture = Fixture::new(3);
     let key = fixture.key_by_ownership(true);
-    let record = fixture.peer_record(&key, "value");
+    let record = fixture.record_written_by_peer(&key, "value");
     fixture.hold_disk_completions();
     assert_eq!(replicate(&mut fixture, &key, record, None), None);
     let (state, ..) = fetch(&mut fixture, &key, None);
@@ -110,7 +110,7 @@ fn replica_acks_only_after_disk_write() {
 fn replica_rejects_record_corrupted_in_transit() {
     let mut fixture = Fixture::new(3);
     let key = fixture.key_by_ownership(true);
-    let mut record = fixture.peer_record(&key, "value").to_vec();
+    let mut record = fixture.record_written_by_peer(&key, "value").to_vec();
     *record.last_mut().unwrap() ^= 1;
     let verdict = replicate(&mut fixture, &key, record.into(), None);
     assert!(matches!(verdict, Some(WriteAck::Failed(_))));
@@ -121,13 +121,13 @@ fn replica_rejects_record_corrupted_in_transit() {
 fn replica_rejects_different_value_with_same_dot() {
     let mut fixture = Fixture::new(3);
     let key = fixture.key_by_ownership(true);
-    let one = fixture.peer_record(&key, "one");
-    let other = fixture.peer_record(&key, "other");
+    let one = fixture.record_written_by_peer(&key, "one");
+    let other = fixture.record_written_by_peer(&key, "other");
     replicate(&mut fixture, &key, one.clone(), None);
     let verdict = replicate(&mut fixture, &key, other, None);
     assert!(matches!(verdict, Some(WriteAck::Failed(_))));
     assert_eq!(
-        fixture.read_raw(&key),
+        fixture.read_raw_record(&key),
         Some(one),
         "neither of them is chosen"
     );
@@ -139,7 +139,7 @@ fn replica_rejects_different_value_with_same_dot() {
 fn unregistered_replica_responds_overloaded() {
     let mut fixture = Fixture::with_directory_verdict(3, None);
     let key = fixture.key_by_ownership(true);
-    let record = fixture.peer_record(&key, "value");
+    let record = fixture.record_written_by_peer(&key, "value");
     let verdict = replicate(&mut fixture, &key, record, None);
     assert_eq!(verdict, Some(WriteAck::Overloaded(Limit::Unregistered)));
 }
@@ -148,14 +148,14 @@ fn unregistered_replica_responds_overloaded() {
 fn replica_rejects_record_with_stale_gc_epoch() {
     let mut fixture = Fixture::new(3);
     let key = fixture.key_by_ownership(true);
-    let record = fixture.peer_record(&key, "collected");
+    let record = fixture.record_written_by_peer(&key, "collected");
     let slot = slot_of_token(fixture.record_key(&key).token);
     fixture
         .node
         .shared
         .replica
         .gc_epochs
-        .raise(slot, GcEpoch::new(5));
+        .commit_epoch_raise(slot, GcEpoch::new(5));
     let verdict = replicate(&mut fixture, &key, record, None);
     assert!(
         matches!(verdict, Some(WriteAck::Overloaded(_))),
@@ -165,7 +165,7 @@ fn replica_rejects_record_with_stale_gc_epoch() {
         fixture.stored_record(&key).is_none(),
         "it would bring a deleted key back"
     );
-    let sent_epochs = fixture.take_sent(|message| match message {
+    let sent_epochs = fixture.take_sent_messages(|message| match message {
         Message::Gc {
             body: GcMessage::StaleGcEpoch { gc_epoch, .. },
             ..
@@ -191,7 +191,7 @@ fn late_replication_does_not_resurrect_dropped_bucket() {
     let bucket = catalogue.find("carts").unwrap().id;
     catalogue.drop_bucket("carts").unwrap();
     let version = put(None, &mut dot_allocator(9), 9, &[], Some("value"));
-    let record = record(
+    let record = encoded_record(
         &RecordKey {
             bucket,
             ..fixture.record_key(&key)
@@ -207,7 +207,7 @@ fn late_replication_does_not_resurrect_dropped_bucket() {
 fn digest_omits_large_values() {
     let mut fixture = Fixture::new(3);
     let key = fixture.key_by_ownership(true);
-    let record = fixture.peer_record(&key, &"large".repeat(100));
+    let record = fixture.record_written_by_peer(&key, &"large".repeat(100));
     replicate(&mut fixture, &key, record.clone(), None);
     let (_, _, digest) = fetch(&mut fixture, &key, Some(1_000));
     assert!(!digest, "it is not that large");
@@ -232,7 +232,7 @@ fn writes_queued_behind_hung_read_do_not_starve_other_keys() {
     fixture.node.shared.cluster.limits.store_bytes_max = 8_000;
     let value = "v".repeat(600);
     let deliver = |fixture: &mut Fixture, key: &str| {
-        let record = fixture.peer_record(key, &value);
+        let record = fixture.record_written_by_peer(key, &value);
         replicate(fixture, key, record, None)
     };
     fixture.holds_reads = true;

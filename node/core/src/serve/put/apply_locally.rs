@@ -1,4 +1,4 @@
-//! The second phase of a write: waits while the local replica creates the version (`replica::coordinate`).
+//! The second phase of a write: waits while the local replica creates the version (`replica::run_client_write_job`).
 //!
 //! Another replica takes over as coordinator if the local record is slow to read, or if it is corrupt and
 //! cannot be recovered from a quorum.
@@ -16,7 +16,7 @@ use super::{
     pre_read::READ_AGE_MAX,
 };
 use crate::{
-    effect::{internal_message::OperationNotice, observability_event::Event},
+    effect::{internal_message::LocalResultNotice, observability_event::Event},
     replica::{Job, JobResult, Rejection},
     runtime::context::Cx,
 };
@@ -25,14 +25,14 @@ use crate::{
 const SLOW_READ_TIMEOUT: Duration = Duration::from_millis(100);
 
 #[derive(Debug)]
-pub(super) struct LocalWrite {
+pub(super) struct LocalApplyPhase {
     /// When to cancel the job if it is still waiting for the disk. `None` once that time has passed.
     cancel_at: Option<Instant>,
 }
 
-impl LocalWrite {
+impl LocalApplyPhase {
     /// Submits the job that creates the version. Returns `None` if the timestamp lease is not ready.
-    pub(super) fn start(
+    pub(super) fn submit_write_job(
         cx: &mut Cx<'_>,
         coordinator: &Coordinator,
         PreReadResult(base, gc_epoch): PreReadResult,
@@ -40,13 +40,13 @@ impl LocalWrite {
         match coordinator.write.build_write_intent(cx, base, gc_epoch) {
             Ok(intent) => {
                 let job = Job::Coordinate(Box::new(intent));
-                cx.submit_job(coordinator.handle, coordinator.local_copy_location(), job);
+                cx.submit_replica_job(coordinator.handle, coordinator.local_copy_location(), job);
             }
             Err(Limit::StampLease) if cx.is_renewing_timestamp_lease() => return None,
             Err(limit) => {
                 let rejected = JobResult::Rejected(Rejection::Limit(limit));
                 cx.out
-                    .notify_operation(coordinator.handle, OperationNotice::JobDone(rejected));
+                    .notify_operation(coordinator.handle, LocalResultNotice::JobDone(rejected));
             }
         }
         let can_forward = coordinator.request.is_some();
@@ -98,15 +98,15 @@ pub(super) fn on_rejected(
         if matches!(limit, Limit::ReplicaKeys | Limit::KeyQueue) && coordinator.request.is_some() {
             return on_slow_disk(cx, coordinator);
         }
-        cx.out.event(Event::Rejected { limit });
+        cx.out.emit_event(Event::Rejected { limit });
     }
-    let is_other = |node: &NodeId| *node != cx.cluster.me && cx.cluster.reaches(*node);
+    let is_other = |node: &NodeId| *node != cx.cluster.me && cx.cluster.can_reach(*node);
     let may_succeed_elsewhere = *why == Rejection::Unreadable
         || *why == Rejection::CounterFull && coordinator.quorum.owners().iter().any(is_other);
     if may_succeed_elsewhere && let Some(request) = coordinator.request.take() {
         return NextStep::Forward(
             request,
-            alternative_coordinators(cx, coordinator).without_owner(cx.cluster.me),
+            alternative_coordinators(cx, coordinator).without_candidate(cx.cluster.me),
         );
     }
     NextStep::Fail(errors::local_rejection_error(cx, &coordinator.write, why))

@@ -6,11 +6,11 @@ use crate::{
     model::{
         gc_epoch::GcEpoch,
         versions::{
-            HlcTimestamp, RetryStatus, VersionSet, VersionWrite, WriteChecks,
+            ClientPutOrDelete, HlcTimestamp, RetryStatus, VersionSet, WriteConstraints,
             mode::{PreReadRule, RetryHandling},
         },
     },
-    replica::WriteIntent,
+    replica::ClientWriteJob,
     runtime::context::Cx,
     serve::validate::EventualWrite,
 };
@@ -35,7 +35,7 @@ impl EventualWrite {
         cx: &mut Cx<'_>,
         base: Option<VersionSet>,
         gc_epoch: GcEpoch,
-    ) -> Result<WriteIntent, Limit> {
+    ) -> Result<ClientWriteJob, Limit> {
         let rules = self.bucket.mode_rules();
         let lacks_time = self.effect.rules().needs_cluster_time && cx.cluster_time_ms().is_none();
         if self.timing.lacks_cluster_time || lacks_time {
@@ -65,7 +65,7 @@ impl EventualWrite {
         // write may be ordered after everything that was read.
         let is_as_new =
             base.is_some() && self.pre_reads_like_get() && self.read_sees_earlier_attempts();
-        let version = VersionWrite {
+        let version = ClientPutOrDelete {
             op: self.op,
             request_hash: self.request_hash,
             context: self.context.clone(),
@@ -82,17 +82,19 @@ impl EventualWrite {
             },
             now_ms,
         };
-        Ok(WriteIntent {
+        Ok(ClientWriteJob {
             is_known_absent: false,
             write: version,
             effect: self.effect.clone(),
             base,
             gc_epoch,
-            checks: WriteChecks {
+            checks: WriteConstraints {
                 precondition: self.precondition.clone(),
                 disk_low: cx.cluster.host_status.disk_low,
                 siblings_max: self.bucket.info.siblings_max as usize,
-                siblings_bytes_max: cx.limits.siblings_bytes(self.bucket.info.siblings_max),
+                siblings_bytes_max: cx
+                    .limits
+                    .total_sibling_bytes_max(self.bucket.info.siblings_max),
             },
         })
     }

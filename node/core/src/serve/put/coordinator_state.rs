@@ -157,7 +157,7 @@ fn check_quorum_reachable(
     write: &EventualWrite,
     quorum: &Quorum,
 ) -> Result<(), ErrorBody> {
-    let reaches = |node| cx.cluster.reaches(node);
+    let reaches = |node| cx.cluster.can_reach(node);
     // Finding the fallbacks walks along the ring, so do it only if the owners are too few.
     let voters: Nodes = quorum.voters().collect();
     let mut fallbacks: LiteMap<&str, Vec<NodeId>> = LiteMap::new();

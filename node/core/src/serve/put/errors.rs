@@ -2,7 +2,7 @@
 
 use quorate_wire::{Cause, ErrorBody, ErrorCode, Limit, Mode};
 
-use super::{coordinator_state::Coordinator, replicate::Replication};
+use super::{coordinator_state::Coordinator, replicate::ReplicationPhase};
 use crate::{
     cluster::hybrid_clock, replica::Rejection, runtime::context::Cx, serve::validate::EventualWrite,
 };
@@ -16,15 +16,15 @@ fn limit_error(limit: Limit) -> ErrorBody {
 }
 
 /// Returns the error for a deadline that passed after the version was created.
-pub(super) fn unknown_outcome(
+pub(super) fn unknown_outcome_error(
     cx: &Cx<'_>,
     Coordinator { write, quorum, .. }: &Coordinator,
-    replication: Option<&Replication>,
+    replication: Option<&ReplicationPhase>,
 ) -> ErrorBody {
     let key = &write.record_key;
     let pending = replication
         .into_iter()
-        .flat_map(Replication::unacknowledged_nodes);
+        .flat_map(ReplicationPhase::unacknowledged_nodes);
     let errors = pending.map(|(node, limit)| {
         let why = limit.map_or("no response", Limit::as_str);
         format!("{}: {why}", cx.cluster.node_name(node))
@@ -63,22 +63,22 @@ pub(super) fn unknown_outcome(
 /// Returns the error for a deadline that passed during the preliminary read.
 pub(super) fn pre_read_timeout_error(coordinator: &Coordinator) -> ErrorBody {
     let key = &coordinator.write.record_key;
-    not_applied(&format!("too few replicas of key {key} responded in time"))
+    not_applied_error(&format!("too few replicas of key {key} responded in time"))
 }
 
 /// Returns the error for a deadline that passed while the write waited for the local disk.
 pub(super) fn local_disk_timeout_error(coordinator: &Coordinator) -> ErrorBody {
     let key = &coordinator.write.record_key;
-    not_applied(&format!(
+    not_applied_error(&format!(
         "the request timed out before this node could process key {key}"
     ))
 }
 
-pub(super) fn cancelled() -> ErrorBody {
-    not_applied("the write was cancelled by its client").with_cause(Cause::Cancelled)
+pub(super) fn write_cancelled_error() -> ErrorBody {
+    not_applied_error("the write was cancelled by its client").with_cause(Cause::Cancelled)
 }
 
-fn not_applied(why: &str) -> ErrorBody {
+fn not_applied_error(why: &str) -> ErrorBody {
     ErrorBody::new(ErrorCode::Unavailable, why).not_applied()
 }
 

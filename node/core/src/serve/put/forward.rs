@@ -42,7 +42,7 @@ const STALE_RING_DELAY_MAX: Duration = Duration::from_millis(160);
 /// Coordinators time out before the client does, by a twentieth of the timeout and at most this long.
 const REPLY_MARGIN_MAX: Duration = Duration::from_millis(100);
 /// How long a strong write waits for the next ring, after the last owner in the current ring has failed it.
-const NEXT_RING_TIMEOUT: Duration = Duration::from_millis(500);
+const WAIT_FOR_NEXT_RING_TIMEOUT: Duration = Duration::from_millis(500);
 /// A coordinator gets at most `1 / ATTEMPT_TIMEOUT_DIVISOR` of the remaining time before another one is
 /// asked.
 const ATTEMPT_TIMEOUT_DIVISOR: u32 = 5;
@@ -64,7 +64,7 @@ pub(crate) struct ClientWrite {
 
 /// The fallbacks that may coordinate a write when no owner does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum FallbackPolicy {
+enum FallbackCoordinatorPolicy {
     None,
     Reachable,
     ThisNode,
@@ -75,7 +75,7 @@ enum FallbackPolicy {
 pub(crate) struct CoordinatorCandidates {
     record_key: RecordKey,
     owners: Vec<NodeId>,
-    fallbacks: FallbackPolicy,
+    fallbacks: FallbackCoordinatorPolicy,
     /// True if the key is strongly consistent. The owner that was its last Paxos proposer is then asked
     /// first.
     is_strong: bool,
@@ -90,9 +90,9 @@ impl CoordinatorCandidates {
             owners: cx.cluster.owners_serving_this_site(&record_key),
             record_key,
             fallbacks: if sloppy {
-                FallbackPolicy::Reachable
+                FallbackCoordinatorPolicy::Reachable
             } else {
-                FallbackPolicy::None
+                FallbackCoordinatorPolicy::None
             },
             is_strong: false,
             is_local_disk_slow: false,
@@ -102,7 +102,7 @@ impl CoordinatorCandidates {
     /// Returns the candidates for a write that this node received as a fallback: the owners, then this node.
     pub(crate) fn owners_then_this_node(cx: &Cx<'_>, record_key: RecordKey) -> Self {
         Self {
-            fallbacks: FallbackPolicy::ThisNode,
+            fallbacks: FallbackCoordinatorPolicy::ThisNode,
             ..Self::for_eventual_key(cx, record_key, false)
         }
     }
@@ -122,7 +122,7 @@ impl CoordinatorCandidates {
     }
 
     /// Removes an owner from the possible coordinators.
-    pub(crate) fn without_owner(mut self, node: NodeId) -> Self {
+    pub(crate) fn without_candidate(mut self, node: NodeId) -> Self {
         self.owners.retain(|owner| *owner != node);
         self
     }
@@ -271,9 +271,9 @@ impl ForwardOp {
         let replicas = &self.coordinators.owners;
         let mut order = cx.reachable_by_latency(replicas);
         if self.coordinators.is_strong {
-            order.sort_by_key(|node| self.proposer_rank(cx, *node));
+            order.sort_by_key(|node| self.paxos_proposer_preference(cx, *node));
             // Above all, prefer the site with a majority of the owners: it needs no cross-site round trip.
-            if let Some(home) = cx.cluster.majority_site(replicas) {
+            if let Some(home) = cx.cluster.site_with_owner_majority(replicas) {
                 order.sort_by_key(|node| cx.cluster.site_of(*node) != home);
             }
         }
@@ -283,7 +283,7 @@ impl ForwardOp {
         order.retain(|node| is_eligible(node));
         // Use fallbacks only after every owner was tried, and only if some owner has not responded.
         let is_unresponsive = |node: &NodeId| !self.rejected_by.contains(node);
-        if self.coordinators.fallbacks == FallbackPolicy::Reachable
+        if self.coordinators.fallbacks == FallbackCoordinatorPolicy::Reachable
             && order
                 .iter()
                 .all(|node| self.attempt_count_at_node(*node) > 0)
@@ -295,7 +295,9 @@ impl ForwardOp {
             );
             order.retain(|node| is_eligible(node));
         }
-        if self.coordinators.fallbacks == FallbackPolicy::ThisNode && is_eligible(&cx.cluster.me) {
+        if self.coordinators.fallbacks == FallbackCoordinatorPolicy::ThisNode
+            && is_eligible(&cx.cluster.me)
+        {
             order.push(cx.cluster.me);
         }
         order
@@ -306,7 +308,11 @@ impl ForwardOp {
     /// Returns the sort key that orders the owners of a strong key. Concurrent proposers make each
     /// other lose Paxos rounds. So the last known proposer comes first, then this node, and then
     /// the preference list of its site.
-    fn proposer_rank(&self, cx: &Cx<'_>, node: NodeId) -> (bool, bool, bool, Option<usize>) {
+    fn paxos_proposer_preference(
+        &self,
+        cx: &Cx<'_>,
+        node: NodeId,
+    ) -> (bool, bool, bool, Option<usize>) {
         let last = cx.replica.last_proposer(&self.coordinators.record_key);
         let was_last =
             last.is_some_and(|last| cx.cluster.config.member_data_dir_id(node) == Some(last.uuid));
@@ -496,7 +502,7 @@ impl ForwardOp {
         }
         if matches!(response, Response::Error(_)) && self.may_have_newer_ring(cx, from) {
             self.deferred_response = Some(response);
-            self.retry_at = cx.now.mono + NEXT_RING_TIMEOUT;
+            self.retry_at = cx.now.mono + WAIT_FOR_NEXT_RING_TIMEOUT;
             return self.wait_for_next_timeout();
         }
         cx.finish_with(self.origin, response)
@@ -586,7 +592,7 @@ impl Operation for ForwardOp {
             return OperationFlags::cancellable_by(self.origin);
         }
         OperationFlags {
-            is_forwarded: self.coordinators.fallbacks == FallbackPolicy::ThisNode,
+            is_forwarded: self.coordinators.fallbacks == FallbackCoordinatorPolicy::ThisNode,
             ..OperationFlags::default()
         }
     }

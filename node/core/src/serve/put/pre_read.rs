@@ -28,15 +28,15 @@ pub(crate) const READ_AGE_MAX: Duration = Duration::from_secs(1);
 const RESTORE_READ_AGE_MAX: Duration = Duration::from_secs(20);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum PreRead {
+pub(super) enum PreReadRequirement {
     Skip,
     /// The write proceeds even if too few replicas respond.
-    BestEffort(ReadPlan),
-    Required(ReadPlan),
+    BestEffort(PreReadQuorumPlan),
+    Required(PreReadQuorumPlan),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct ReadPlan {
+pub(super) struct PreReadQuorumPlan {
     pub(super) threshold: Threshold,
     /// The number of sites in which the threshold must be met.
     pub(super) sites: u8,
@@ -45,7 +45,7 @@ pub(super) struct ReadPlan {
 }
 
 /// Decides on the preliminary read. The result depends on the quorum, so a ring change can alter it.
-pub(super) fn plan_pre_read(coordinator: &Coordinator) -> PreRead {
+pub(super) fn plan_pre_read(coordinator: &Coordinator) -> PreReadRequirement {
     let Coordinator { write, quorum, .. } = coordinator;
     let bucket = &write.bucket.info;
     let rule = write.effect.rules().pre_read;
@@ -62,7 +62,7 @@ pub(super) fn plan_pre_read(coordinator: &Coordinator) -> PreRead {
     let is_required = is_conditional || mode_requires_read;
     let uses_value = is_conditional || mode_uses_value;
     if !(is_required || uses_value || write.timing.retry.may_be_retry() || coordinator.needs_read) {
-        return PreRead::Skip;
+        return PreReadRequirement::Skip;
     }
     let threshold = if let PreReadRule::LikeGet { is_removal } = rule
         && !is_conditional
@@ -71,7 +71,7 @@ pub(super) fn plan_pre_read(coordinator: &Coordinator) -> PreRead {
     } else {
         write.threshold.overlapping_read_threshold()
     };
-    let plan = ReadPlan {
+    let plan = PreReadQuorumPlan {
         threshold,
         // Looking for earlier attempts or timestamps is not worth a round trip to another site.
         sites: if uses_value { write.sites } else { 1 },
@@ -82,8 +82,8 @@ pub(super) fn plan_pre_read(coordinator: &Coordinator) -> PreRead {
         },
     };
     if is_required {
-        PreRead::Required(plan)
+        PreReadRequirement::Required(plan)
     } else {
-        PreRead::BestEffort(plan)
+        PreReadRequirement::BestEffort(plan)
     }
 }

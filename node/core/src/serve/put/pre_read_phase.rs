@@ -7,10 +7,10 @@ use quorate_wire::{ErrorBody, ErrorCode};
 
 use super::{
     coordinator_state::{Coordinator, NextStep, PreReadResult},
-    pre_read::{PreRead, plan_pre_read},
+    pre_read::{PreReadRequirement, plan_pre_read},
 };
 use crate::{
-    effect::internal_message::{OperationNotice, ReadOutcome},
+    effect::internal_message::{LocalResultNotice, ReadOutcome},
     model::versions::{Precondition, mode::PreReadRule},
     runtime::context::Cx,
     serve::{
@@ -25,14 +25,14 @@ const READ_TIMEOUT_MIN: Duration = Duration::from_millis(50);
 const LEASE_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
 #[derive(Debug)]
-pub(super) enum Preparation {
+pub(super) enum PreReadOrLeaseWait {
     /// The result of the read is usable up to this instant.
     Reading { valid_until: Instant },
     /// The upper bound on timestamps is being stored, after startup or for the first last-write-wins bucket.
     AwaitingLease { check_at: Instant },
 }
 
-impl Preparation {
+impl PreReadOrLeaseWait {
     /// Starts the preliminary read. Returns `None` if the write needs none.
     pub(super) fn start_read(
         cx: &mut Cx<'_>,
@@ -41,9 +41,11 @@ impl Preparation {
         let now = cx.now.mono;
         let left = coordinator.deadline.since(now);
         let (plan, timeout, is_required) = match plan_pre_read(coordinator) {
-            PreRead::Skip => return Ok(None),
-            PreRead::BestEffort(plan) => (plan, (left / 4).max(READ_TIMEOUT_MIN).min(left), false),
-            PreRead::Required(plan) => (plan, left, true),
+            PreReadRequirement::Skip => return Ok(None),
+            PreReadRequirement::BestEffort(plan) => {
+                (plan, (left / 4).max(READ_TIMEOUT_MIN).min(left), false)
+            }
+            PreReadRequirement::Required(plan) => (plan, left, true),
         };
         let is_restart = std::mem::replace(&mut coordinator.needs_read, true);
         let Coordinator { write, quorum, .. } = &*coordinator;
@@ -66,7 +68,7 @@ impl Preparation {
                 let (w, owners) = (quorum.votes_needed(), quorum.owners());
                 return Err(cx.cluster.unavailable_error(key.bucket, "w", w, owners));
             }
-            // `on_read` decides whether the write can do without the read.
+            // `on_pre_read_result` decides whether the write can do without the read.
             Err(_) => {
                 let message = "this write must read the key first, but too few replicas are \
                      reachable";
@@ -74,14 +76,14 @@ impl Preparation {
                     ErrorBody::new(ErrorCode::Unavailable, message).not_applied(),
                 );
                 cx.out
-                    .notify_operation(coordinator.handle, OperationNotice::Read(failed));
+                    .notify_operation(coordinator.handle, LocalResultNotice::Read(failed));
             }
         }
         let valid_until = now + plan.age_max;
         Ok(Some(Self::Reading { valid_until }))
     }
 
-    pub(super) fn on_read(
+    pub(super) fn on_pre_read_result(
         &self,
         cx: &Cx<'_>,
         coordinator: &mut Coordinator,
@@ -97,8 +99,10 @@ impl Preparation {
             }
             ReadOutcome::Failed(error) => {
                 let write = &coordinator.write;
-                let is_optional = matches!(plan_pre_read(coordinator), PreRead::BestEffort(_))
-                    || overwrites_lost_key(cx, write);
+                let is_optional = matches!(
+                    plan_pre_read(coordinator),
+                    PreReadRequirement::BestEffort(_)
+                ) || overwrites_lost_key(cx, write);
                 if !is_optional || error.code != ErrorCode::Unavailable {
                     return NextStep::Fail(error);
                 }
@@ -144,5 +148,5 @@ impl Preparation {
 fn overwrites_lost_key(cx: &Cx<'_>, write: &EventualWrite) -> bool {
     write.precondition == Precondition::None
         && !matches!(write.effect.rules().pre_read, PreReadRule::Always)
-        && cx.replica.is_unrecoverable(&write.record_key)
+        && cx.replica.is_key_unrecoverable(&write.record_key)
 }

@@ -22,7 +22,7 @@ use quorate_ring::NodeId;
 use quorate_wire::Limit;
 
 use self::acks::Ack;
-pub(super) use self::{acks::Acks, site_routing::Routes};
+pub(super) use self::{acks::Acks, site_routing::RecordSender};
 use crate::{
     effect::internal_message::MissingDeltaBase,
     message::{Message, WriteAck},
@@ -32,7 +32,7 @@ use crate::{
         operation_table::{Reply, ReplyBody},
         resend_timer::ResendTimer,
     },
-    serve::peer_requests::repair_lagging,
+    serve::peer_requests::repair_lagging_replica,
 };
 
 /// The first pause before the coordinator resends a record that a replica has rejected. The pause
@@ -41,13 +41,13 @@ const RESEND_BACKOFF_MIN: Duration = Duration::from_millis(25);
 const RESEND_BACKOFF_MAX: Duration = Duration::from_millis(1_600);
 
 #[derive(Debug)]
-pub(super) struct Replication {
-    routes: Routes,
+pub(super) struct ReplicationPhase {
+    routes: RecordSender,
     quorum: Quorum,
     /// Whether fallbacks may stand in for unavailable replicas.
     sloppy: bool,
     deadline: Instant,
-    pending: LiteMap<NodeId, PendingCopy>,
+    pending: LiteMap<NodeId, UnacknowledgedCopy>,
     acks: Acks,
     /// The fallbacks that were asked, each with the replica it replaces.
     fallbacks: LiteMap<NodeId, NodeId>,
@@ -57,7 +57,7 @@ pub(super) struct Replication {
 
 /// A copy that was sent to a replica or fallback, and is not acknowledged yet.
 #[derive(Debug)]
-struct PendingCopy {
+struct UnacknowledgedCopy {
     sent_at: Instant,
     resend: ResendTimer,
     /// When to use a fallback instead, if the recipient has not responded.
@@ -69,8 +69,13 @@ struct PendingCopy {
     limit: Option<Limit>,
 }
 
-impl Replication {
-    pub(super) fn new(routes: Routes, quorum: Quorum, sloppy: bool, deadline: Instant) -> Self {
+impl ReplicationPhase {
+    pub(super) fn new(
+        routes: RecordSender,
+        quorum: Quorum,
+        sloppy: bool,
+        deadline: Instant,
+    ) -> Self {
         Self {
             routes,
             quorum,
@@ -85,19 +90,21 @@ impl Replication {
 
     /// Sends the record, or its `delta` if there is one, to every replica that has not stored it yet.
     pub(super) fn replicate(&mut self, cx: &mut Cx<'_>, delta: Option<&Bytes>) {
-        let mut replicas = self.routes.replicas(cx.cluster, &self.quorum);
+        let mut replicas = self.routes.replicas_in_all_sites(cx.cluster, &self.quorum);
         replicas.retain(|node| *node != cx.cluster.me && !self.acks.has_replica_ack(*node));
         for &node in &replicas {
             if self.quorum.has_voter(node) {
-                self.await_ack(cx, node);
+                self.start_ack_timers(cx, node);
             }
         }
         // Send the record even to a replica that seems unreachable, because it may have recovered. Also use
         // its fallback immediately, so that the write is not delayed.
-        let remote = self.routes.send_in_site(cx, &replicas, &self.quorum, delta);
+        let remote = self
+            .routes
+            .send_to_local_site_replicas(cx, &replicas, &self.quorum, delta);
         for &node in &replicas {
-            if self.sloppy && !cx.cluster.reaches(node) && self.quorum.has_voter(node) {
-                self.ensure_fallback(cx, node);
+            if self.sloppy && !cx.cluster.can_reach(node) && self.quorum.has_voter(node) {
+                self.ensure_owner_has_fallback(cx, node);
             }
         }
         for (_, replicas) in remote {
@@ -110,7 +117,7 @@ impl Replication {
         match reply.body {
             _ if reply.id != self.routes.rpc => {}
             ReplyBody::Message(Message::Replicated { verdict, .. }) => {
-                self.on_replicated(cx, reply.from, &verdict);
+                self.on_replica_ack_or_rejection(cx, reply.from, &verdict);
                 return true;
             }
             ReplyBody::StaleEpoch if self.pending.contains_key(&reply.from) => {
@@ -121,7 +128,7 @@ impl Replication {
         false
     }
 
-    fn on_replicated(&mut self, cx: &mut Cx<'_>, from: NodeId, verdict: &WriteAck) {
+    fn on_replica_ack_or_rejection(&mut self, cx: &mut Cx<'_>, from: NodeId, verdict: &WriteAck) {
         match *verdict {
             WriteAck::Durable | WriteAck::Stored => {
                 if let Some(copy) = self.pending.remove(&from) {
@@ -157,7 +164,7 @@ impl Replication {
     }
 
     /// Returns whether the write can be acknowledged. Starts or ends the wait for another zone.
-    pub(super) fn check_complete(&mut self, cx: &Cx<'_>) -> bool {
+    pub(super) fn check_ready_to_acknowledge(&mut self, cx: &Cx<'_>) -> bool {
         if !self.acks.satisfy_quorum(&self.quorum) {
             self.zone_deadline = None;
             return false;
@@ -166,14 +173,14 @@ impl Replication {
     }
 
     /// Starts to wait for one node's copy, with timers for resending and for a fallback.
-    fn await_ack(&mut self, cx: &Cx<'_>, node: NodeId) {
+    fn start_ack_timers(&mut self, cx: &Cx<'_>, node: NodeId) {
         let wait = cx.rpc_timeout(node);
         let sent_at = cx.now.mono;
         // Wait for this node for at most a quarter of the remaining time, to leave time for a fallback node.
         let share = self.deadline.since(sent_at) / 4;
         let mut resend = ResendTimer::new(wait * 2);
         resend.start(sent_at);
-        let copy = PendingCopy {
+        let copy = UnacknowledgedCopy {
             sent_at,
             resend,
             fallback_at: self.sloppy.then_some(sent_at + wait.min(share)),
@@ -193,7 +200,7 @@ impl Replication {
     }
 
     /// Sends the record again to each node whose timer is due.
-    pub(super) fn resend_due(&mut self, cx: &mut Cx<'_>) {
+    pub(super) fn resend_overdue_copies(&mut self, cx: &mut Cx<'_>) {
         let now = cx.now.mono;
         let due: Vec<NodeId> = self
             .pending
@@ -226,7 +233,7 @@ impl Replication {
 
     /// Sends a newer record, which was read just now, to the nodes that have not acknowledged the write.
     pub(super) fn resend_newer_record(&mut self, cx: &mut Cx<'_>, record: &Bytes) {
-        self.routes.replace_record(cx, record);
+        self.routes.replace_record_to_send(cx, record);
         for node in self.pending.keys() {
             self.send_record(cx, *node);
         }
@@ -240,10 +247,10 @@ impl Replication {
         newer: Option<&Bytes>,
     ) {
         if missing.id != self.routes.rpc {
-            repair_lagging(cx, &self.routes.key, missing);
+            repair_lagging_replica(cx, &self.routes.key, missing);
         } else if self.pending.contains_key(&missing.replica) {
             if let Some(record) = newer {
-                self.routes.replace_record(cx, record);
+                self.routes.replace_record_to_send(cx, record);
             }
             self.send_record(cx, missing.replica);
         }
@@ -261,7 +268,7 @@ impl Replication {
         });
         // Forget the fallbacks that have not responded, so that they can be asked with the new message id.
         self.fallbacks.retain(|&node, &owner| {
-            (node == me || self.acks.has_hint_on(node)) && quorum.accepts_fallback(node, owner)
+            (node == me || self.acks.is_hint_holder(node)) && quorum.accepts_fallback(node, owner)
         });
         self.quorum = quorum;
         self.routes.rpc = self.routes.rpc.next_round_id();

@@ -9,7 +9,8 @@ use super::{coordinator_state::Coordinator, replicate::Acks};
 use crate::{
     effect::observability_event::Event,
     model::versions::{
-        Dot, HlcTimestamp, NewActorRule, OpId, VersionSet, counter::AckState, mode::WriteEffect,
+        Dot, HlcTimestamp, NewActorReason, OpId, VersionSet, counter::IncrementAckState,
+        mode::WriteEffect,
     },
     replica::StoredRecord,
     runtime::context::Cx,
@@ -34,17 +35,17 @@ impl AppliedWrite {
         write: &EventualWrite,
         stored: Arc<StoredRecord>,
         dot: Option<Dot>,
-        rule: Option<NewActorRule>,
+        rule: Option<NewActorReason>,
         changes: Option<i64>,
     ) -> Self {
         let version_set = &stored.record.version_set;
         if let Some(dot) = dot {
-            cx.out.event(Event::DotAllocated {
+            cx.out.emit_event(Event::DotAllocated {
                 key: write.record_key.clone(),
                 dot,
                 op: write.op,
                 timestamp: new_version_timestamp(write, dot, version_set),
-                window_end: version_set.rules().increment_expiry(dot),
+                window_end: version_set.rules().expiry_of_increment(dot),
                 rule,
             });
         }
@@ -53,7 +54,7 @@ impl AppliedWrite {
         // Warn only at multiples of the threshold. A warning for each write would fill the log.
         if count > 0 && count.is_multiple_of(level.max(1)) {
             let key = write.record_key.clone();
-            cx.out.event(Event::ManySiblings { key, count });
+            cx.out.emit_event(Event::ManySiblings { key, count });
         }
         Self {
             stored,
@@ -64,24 +65,24 @@ impl AppliedWrite {
     }
 
     /// Records that the write has met its quorum, and returns the response.
-    pub(super) fn acknowledge(
+    pub(super) fn acknowledge_to_client(
         &self,
         cx: &mut Cx<'_>,
         Coordinator { write, quorum, .. }: &Coordinator,
         acks: &Acks,
     ) -> WriteReply {
-        self.record_outcome(cx, AckState::Acknowledged);
+        self.record_counter_ack_state(cx, IncrementAckState::Acknowledged);
         let cluster = cx.cluster;
         let now_ms = cx.cluster_time_ms().unwrap_or(0);
         // A new increment has already expired its counter's old time windows, but a deduplicated retry has
         // not.
         let expired_ms = if self.dot.is_some() { 0 } else { now_ms };
-        let version_set = self.stored.record.version_set.visible_at(expired_ms);
-        let context = version_set.context_at(now_ms);
+        let version_set = self.stored.record.version_set.state_visible_at(expired_ms);
+        let context = version_set.context_at_time(now_ms);
         let siblings = version_set.versions_for_write_response(write.op, self.dot, now_ms);
         // Do not echo the values of a restore, which may be very large.
         let siblings = siblings.filter(|_| !matches!(write.effect, WriteEffect::Restore(_)));
-        let primaries = quorum.primary_votes(|node| acks.has_replica_ack(node));
+        let primaries = quorum.count_primary_votes(|node| acks.has_replica_ack(node));
         let number = version_set.rules().numeric_value().or(self.changes);
         WriteReply {
             context: cluster
@@ -107,10 +108,10 @@ impl AppliedWrite {
 
     /// Records that the write ends with an unknown outcome, so that its client may retry it.
     pub(super) fn record_unknown_outcome(&self, cx: &mut Cx<'_>) {
-        self.record_outcome(cx, AckState::Unacknowledged);
+        self.record_counter_ack_state(cx, IncrementAckState::Unacknowledged);
     }
 
-    fn record_outcome(&self, cx: &mut Cx<'_>, outcome: AckState) {
+    fn record_counter_ack_state(&self, cx: &mut Cx<'_>, outcome: IncrementAckState) {
         if let Some(dot) = self.dot {
             cx.replica.counters.record_ack_state(dot, outcome);
         }
@@ -122,7 +123,9 @@ impl AppliedWrite {
         let before = self.stored.record.version_set.version_vector();
         match self.dot {
             Some(dot) => later.version_vector().covers(dot),
-            None => later.find_op(self.op).is_some() || later.version_vector().dominates(before),
+            None => {
+                later.find_applied_op(self.op).is_some() || later.version_vector().dominates(before)
+            }
         }
     }
 }

@@ -48,7 +48,7 @@ pub fn send_time_in_op_id(op_id: u128, time_ms: u64) -> Option<u64> {
 /// The times of a write, in unix milliseconds, and whether it is a retry.
 #[derive(Clone, Copy, Debug)]
 #[cfg_attr(test, derive(Default))]
-pub(crate) struct WriteTiming {
+pub(crate) struct WriteTimestamps {
     /// The time of the write's first attempt, or the current time if that is unknown.
     pub(crate) issued_ms: u64,
     /// A lower bound on the time under which any attempt was recorded for deduplication. `None` if unknown.
@@ -61,7 +61,7 @@ pub(crate) struct WriteTiming {
     pub(crate) lacks_cluster_time: bool,
 }
 
-impl WriteTiming {
+impl WriteTimestamps {
     /// Determines a write's times. Fails if it is dated in the future, unless a forwarding node checked that.
     pub(crate) fn from_request(
         cx: &Cx<'_>,

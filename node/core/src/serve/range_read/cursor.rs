@@ -44,7 +44,7 @@ impl CursorScope<'_> {
 
     /// Returns the position in a cursor. Fails if the cursor is corrupt or belongs to another scope.
     pub(crate) fn decode_cursor(self, cursor: &Bytes) -> Result<Bytes, ErrorBody> {
-        let position = cursor_position(cursor);
+        let position = unverified_cursor_position(cursor);
         if cursor.ends_with(&self.checksum(&position)) {
             Ok(position)
         } else {
@@ -73,7 +73,7 @@ impl CursorScope<'_> {
 
 /// Returns the position in a trusted cursor, without verifying its checksum.
 #[must_use]
-pub fn cursor_position(cursor: &Bytes) -> Bytes {
+pub fn unverified_cursor_position(cursor: &Bytes) -> Bytes {
     cursor.slice(..cursor.len().saturating_sub(CHECKSUM_BYTES))
 }
 

@@ -24,10 +24,10 @@ use super::{
     merge_pages::{MergedPages, RowCopies, result_if_copies_agree},
 };
 use crate::{
-    cluster::buckets::{Bucket, check_quorum},
+    cluster::buckets::{Bucket, check_quorum_in_range},
     message::range_read::{PAGE_BYTES, PageRejection, RangePage, RangeReadPurpose, ReadRange},
     model::{
-        key::successor,
+        key::next_store_key,
         quorum::{Nodes, Quorum, Threshold},
         versions::{VersionSet, listing_digest},
     },
@@ -40,7 +40,7 @@ use crate::{
     },
     serve::{
         KEYS_PAGE_MAX, strong, to_client_version,
-        validate::{check_not_dropped, invalid_argument_error},
+        validate::{check_bucket_not_dropped, invalid_argument_error},
     },
     storage::{
         BucketId, RecordKey, format,
@@ -112,7 +112,7 @@ impl ListingOp {
         request: KeysRequest,
     ) -> Result<Self, ErrorBody> {
         let bucket = cx.cluster.catalogue.find(&request.bucket)?;
-        check_quorum("r", request.r.unwrap_or(bucket.info.r), 1, bucket.info.n)?;
+        check_quorum_in_range("r", request.r.unwrap_or(bucket.info.r), 1, bucket.info.n)?;
         if !(1..=KEYS_PAGE_MAX).contains(&request.limit) {
             return Err(invalid_argument_error(format!(
                 "limit must be 1 to {KEYS_PAGE_MAX}, not {}",
@@ -136,24 +136,24 @@ impl ListingOp {
             soft_deadline: cx.now.mono + deadline.since(cx.now.mono) / 4 * 3,
             deadline,
         };
-        op.begin_round(cx);
+        op.request_next_partitions(cx);
         Ok(op)
     }
 
-    fn quorum(&self, cx: &Cx<'_>, partition: Partition) -> Quorum {
+    fn partition_read_quorum(&self, cx: &Cx<'_>, partition: Partition) -> Quorum {
         let threshold = Threshold::for_read(&self.bucket.info, self.request.r, Some(0));
         cx.cluster
             .partition_quorum(&self.bucket.info, partition, threshold)
     }
 
     /// Requests the next partitions, as many as fit within `NODES_PER_ROUND_MAX` distinct owners.
-    fn begin_round(&mut self, cx: &mut Cx<'_>) {
+    fn request_next_partitions(&mut self, cx: &mut Cx<'_>) {
         let partitions = cx.cluster.ring.partitions();
         let first = partitions.partition_of_token(Token::new(self.position.token));
         let mut owners = BTreeSet::new();
         self.quorums.clear();
         for partition in (first.0..partitions.count()).map(Partition) {
-            let quorum = self.quorum(cx, partition);
+            let quorum = self.partition_read_quorum(cx, partition);
             let new = quorum.missing_voters(|node| owners.contains(&node)).count();
             if partition != first && owners.len() + new > NODES_PER_ROUND_MAX {
                 break;
@@ -161,9 +161,9 @@ impl ListingOp {
             owners.extend(quorum.voters());
             self.quorums.insert(quorum);
             self.round_last_token = self
-                .last_token()
+                .token_range_end()
                 .min(*partitions.token_range(partition).end());
-            if self.round_last_token == self.last_token() {
+            if self.round_last_token == self.token_range_end() {
                 break;
             }
         }
@@ -173,14 +173,15 @@ impl ListingOp {
         if self.request.values {
             self.request_from_quorums(cx);
             self.pages
-                .set_timer(cx, ResendTimer::new(pause / 4).with_max_pause(pause));
+                .start_resend_timer(cx, ResendTimer::new(pause / 4).with_max_pause(pause));
         } else {
             self.call_remaining_owners(cx);
-            self.pages.set_timer(cx, ResendTimer::fixed_interval(pause));
+            self.pages
+                .start_resend_timer(cx, ResendTimer::fixed_interval(pause));
         }
     }
 
-    fn last_token(&self) -> u64 {
+    fn token_range_end(&self) -> u64 {
         self.request.last_token.unwrap_or(u64::MAX)
     }
 
@@ -198,7 +199,7 @@ impl ListingOp {
             RangeReadPurpose::Keys { bucket, prefix }
         };
         let keys = StoreRange::up_to_token_inclusive(
-            successor(&self.position.store_key()),
+            next_store_key(&self.position.store_key()),
             self.round_last_token,
         );
         // Request extra rows for the deleted keys seen so far, because more are likely to follow.
@@ -213,7 +214,7 @@ impl ListingOp {
             let mut owners = cx.reachable_by_latency(&quorum.voters().collect::<Nodes>());
             owners.sort_by_key(|node| (!sources.contains(node), !targets.contains(node)));
             sources.extend(owners.first().copied());
-            targets.extend(quorum.shortest_quorum(owners));
+            targets.extend(quorum.shortest_prefix_with_quorum(owners));
         }
         for node in targets {
             let request = self.rows_request(sources.contains(&node));
@@ -241,7 +242,7 @@ impl ListingOp {
     }
 
     /// Adds the keys of this round to the page. Then ends the page, or begins the next round.
-    fn end_round(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn add_round_keys_to_page(&mut self, cx: &mut Cx<'_>) -> Flow {
         let pages = self.pages.take_responses();
         let merged = MergedPages::from_pages(
             pages.iter().map(|(node, page)| (*node, page)),
@@ -252,7 +253,7 @@ impl ListingOp {
                 continue;
             };
             if self.request.values {
-                self.list_with_values(cx, key, copies, &pages);
+                self.list_key_with_values(cx, key, copies, &pages);
             } else {
                 self.list_key_if_live(cx, key, copies, &pages);
             }
@@ -260,7 +261,7 @@ impl ListingOp {
                 || self.item_bytes >= PAGE_BYTES
                 || self.dead_keys >= cx.limits.query_records_max
             {
-                return self.reply_with_page(cx, Some(self.cursor(cx)));
+                return self.reply_with_page(cx, Some(self.next_page_cursor(cx)));
             }
         }
         self.position = match merged.last_key.as_ref().map(RecordKey::parse) {
@@ -270,7 +271,7 @@ impl ListingOp {
                     "a replica sent a corrupt page; resume the listing from the last cursor";
                 return cx.fail_with(self.origin, ErrorBody::new(ErrorCode::Unavailable, message));
             }
-            None if self.round_last_token == self.last_token() => {
+            None if self.round_last_token == self.token_range_end() => {
                 return self.reply_with_page(cx, None);
             }
             None => RecordKey::new(self.round_last_token + 1, self.bucket.id, Bytes::new()),
@@ -279,9 +280,9 @@ impl ListingOp {
         let holds_records = self.request.values && pages.values().any(|page| !page.rows.is_empty());
         // Without the deadline, a bucket with few keys in many partitions could time out on every attempt.
         if holds_records || self.soft_deadline <= cx.now.mono {
-            return self.reply_with_page(cx, Some(self.cursor(cx)));
+            return self.reply_with_page(cx, Some(self.next_page_cursor(cx)));
         }
-        self.begin_round(cx);
+        self.request_next_partitions(cx);
         self.wait_for_next_timeout()
     }
 
@@ -293,7 +294,7 @@ impl ListingOp {
         copies: &RowCopies<'_>,
         pages: &LiteMap<NodeId, RangePage>,
     ) {
-        let quorum = self.quorum(
+        let quorum = self.partition_read_quorum(
             cx,
             cx.cluster
                 .ring
@@ -314,9 +315,9 @@ impl ListingOp {
             }
         }
         let is_intact = |node| pages.contains_key(&node) && !corrupt.contains(&node);
-        let now_ms = cx.time_for_expiry(&merged);
+        let now_ms = cx.now_for_expiry_check(&merged);
         let is_sure = quorum.is_met(is_intact) && now_ms.is_some();
-        let state = merged.visible_at(now_ms.unwrap_or(0));
+        let state = merged.state_visible_at(now_ms.unwrap_or(0));
         let mut live = state.visible_values(now_ms.unwrap_or(0)).peekable();
         if live.peek().is_some() || !is_sure {
             let (key, sort) = key.key_and_sort_key();
@@ -336,14 +337,14 @@ impl ListingOp {
     }
 
     /// Advances past a key, and lists it unless its owners agree that it has no value.
-    fn list_with_values(
+    fn list_key_with_values(
         &mut self,
         cx: &Cx<'_>,
         record: RecordKey,
         copies: &RowCopies<'_>,
         pages: &LiteMap<NodeId, RangePage>,
     ) {
-        let quorum = self.quorum(
+        let quorum = self.partition_read_quorum(
             cx,
             cx.cluster
                 .ring
@@ -397,11 +398,11 @@ impl ListingOp {
             digest,
             values: found,
         };
-        self.item_bytes += item.bytes();
+        self.item_bytes += item.estimated_size();
         self.items.push(item);
     }
 
-    fn cursor(&self, cx: &Cx<'_>) -> Bytes {
+    fn next_page_cursor(&self, cx: &Cx<'_>) -> Bytes {
         listing_cursor(cx.cluster.ring.seed(), &self.position)
     }
 
@@ -422,7 +423,7 @@ impl ListingOp {
     }
 
     fn can_still_reach_quorum(&self, cx: &Cx<'_>) -> bool {
-        let may_respond = |node| self.pages.has_responded(node) || cx.cluster.reaches(node);
+        let may_respond = |node| self.pages.has_responded(node) || cx.cluster.can_reach(node);
         cx.now.mono < self.deadline && self.quorums.iter().all(|quorum| quorum.is_met(may_respond))
     }
 
@@ -450,7 +451,7 @@ impl ListingOp {
 impl Operation for ListingOp {
     fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
         match input {
-            Input::Reply(reply) => match self.pages.accept_reply(cx, reply) {
+            Input::Reply(reply) => match self.pages.unpack_awaited_reply(cx, reply) {
                 Some((node, Ok(page))) => {
                     if self.request.values
                         && let Err(error) = cx.reserve_memory(&mut self.origin, page.size_bytes())
@@ -473,15 +474,15 @@ impl Operation for ListingOp {
                 }
             }
             Input::Timeout => return cx.fail_with(self.origin, self.no_quorum_error(cx)),
-            Input::ConfigChanged => match check_not_dropped(cx, self.bucket.id) {
-                Ok(()) => self.begin_round(cx),
+            Input::ConfigChanged => match check_bucket_not_dropped(cx, self.bucket.id) {
+                Ok(()) => self.request_next_partitions(cx),
                 Err(error) => return cx.fail_with(self.origin, error),
             },
             Input::Cancel => return cx.fail_with(self.origin, cancelled_error()),
             Input::Notice(_) | Input::GcEpochRaised => {}
         }
         if self.is_round_over() {
-            return self.end_round(cx);
+            return self.add_round_keys_to_page(cx);
         }
         self.wait_for_next_timeout()
     }

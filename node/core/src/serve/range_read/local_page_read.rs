@@ -11,13 +11,13 @@ use crate::{
     message::range_read::{
         PAGE_BYTES, PageExtra, PageRejection, RangePage, RangeReadPurpose, ReadRange, page_digest,
     },
-    model::key::successor,
+    model::key::next_store_key,
     runtime::context::Cx,
     serve::change_feed::log_page,
     storage::{
-        RecordKey, ScanBounds, ScanResult, Table, Unreadable,
+        RecordKey, ScanBounds, ScanResult, Table, UnreadableError,
         merkle_trie::Depth,
-        scan::token_of,
+        scan::token_of_store_key,
         scan::{ScanOrder, StoreRange},
     },
 };
@@ -58,7 +58,7 @@ impl PageRead {
 
     pub(super) fn begin(&mut self, cx: &Cx<'_>, sources: DerivedTableSources<'_>) -> NextScan {
         scan_rules::check_no_rows_missing(cx, sources, &self.request)?;
-        self.page.extra = scan_rules::page_extra(cx, sources, &self.request)?;
+        self.page.extra = scan_rules::initial_page_metadata(cx, sources, &self.request)?;
         if let RangeReadPurpose::Changes(log) = &self.request.kind
             && let Some(bounds) = log_page::scan_bounds(sources.logs, log, self.rules.rows_max)?
         {
@@ -80,7 +80,7 @@ impl PageRead {
         scan_rules::check_no_rows_missing(cx, sources, &self.request)?;
         let pairs = match scanned {
             Ok(pairs) => pairs,
-            Err(unreadable) => return self.skip_unreadable(cx, unreadable),
+            Err(unreadable) => return self.skip_unreadable_range(cx, unreadable),
         };
         if std::mem::take(&mut self.is_reading_log)
             && let RangeReadPurpose::Changes(log) = &self.request.kind
@@ -94,7 +94,7 @@ impl PageRead {
         let Some((last, _)) = pairs[..taken].last().filter(|_| more || is_full) else {
             return Ok(None);
         };
-        if self.has_capacity(self.page.size_bytes()) && self.has_time_for_scan(cx) {
+        if self.page_has_capacity(self.page.size_bytes()) && self.has_time_for_scan(cx) {
             self.remaining.advance_past(last, self.request.order);
             return Ok(self.next_row_scan(cx));
         }
@@ -107,7 +107,7 @@ impl PageRead {
         let mut builder = RowBuilder::new(&self.request.kind, self.receiver);
         let mut page_bytes = self.page.size_bytes();
         for (at, (key, value)) in pairs.iter().enumerate() {
-            if !self.has_capacity(page_bytes) {
+            if !self.page_has_capacity(page_bytes) {
                 return at;
             }
             self.scanned_records += 1;
@@ -120,7 +120,7 @@ impl PageRead {
         pairs.len()
     }
 
-    const fn has_capacity(&self, page_bytes: usize) -> bool {
+    const fn page_has_capacity(&self, page_bytes: usize) -> bool {
         self.page.rows.len() < self.rules.rows_max && page_bytes < PAGE_BYTES
     }
 
@@ -148,7 +148,7 @@ impl PageRead {
     }
 
     /// Skips an unreadable range in doubling steps, for an inspection. Other kinds of read are rejected.
-    fn skip_unreadable(&mut self, cx: &Cx<'_>, unreadable: &Unreadable) -> NextScan {
+    fn skip_unreadable_range(&mut self, cx: &Cx<'_>, unreadable: &UnreadableError) -> NextScan {
         let Some(PageExtra::Inspection {
             unreadable_range, ..
         }) = &mut self.page.extra
@@ -157,14 +157,14 @@ impl PageRead {
         };
         let unreadable_range = unreadable_range.insert(self.request.keys.clone());
         let leaf = Depth::MIN
-            .leaf_of(token_of(&self.remaining.start))
+            .leaf_of_token(token_of_store_key(&self.remaining.start))
             .saturating_add(self.leaves_to_skip);
-        let Some(token) = Depth::MIN.first_token(leaf.min(Depth::MIN.leaf_count())) else {
+        let Some(token) = Depth::MIN.first_token_of_leaf(leaf.min(Depth::MIN.leaf_count())) else {
             return Ok(None);
         };
         self.leaves_to_skip = self.leaves_to_skip.saturating_mul(2);
         self.remaining.start = RecordKey::token_lower_bound(token).store_key();
-        unreadable_range.end_before(self.remaining.start.clone());
+        unreadable_range.truncate_before_key(self.remaining.start.clone());
         Ok(self.next_row_scan(cx))
     }
 
@@ -178,7 +178,7 @@ impl PageRead {
                 *bytes = self.scanned_bytes as u64;
                 let mut covered = self.request.keys;
                 if let Some(stop) = &self.page.last_key {
-                    covered.end_before(successor(stop));
+                    covered.truncate_before_key(next_store_key(stop));
                 }
                 if scan_rules::overlaps_lost_range(cx, None, &covered.token_range()) {
                     *unreadable_range = Some(covered);
@@ -191,7 +191,7 @@ impl PageRead {
             }) => {
                 *time_share = cx.governor.grant_share_to_peer();
                 // The scan itself may have met a corrupt block.
-                missing.merge(scan_rules::incomplete_ranges(cx, &self.request));
+                missing.merge(scan_rules::ranges_missing_records(cx, &self.request));
             }
             Some(PageExtra::Digest { hashes, time_share }) => {
                 *time_share = cx.governor.grant_share_to_peer();

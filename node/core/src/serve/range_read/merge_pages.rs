@@ -71,7 +71,7 @@ pub(super) fn result_if_copies_agree(
     }
     // During a ring change, the result must be in both rings, or a later read could miss it.
     if cx.cluster.second_ring.is_some() {
-        let scope = QuorumSiteScope::local(cx.cluster.me);
+        let scope = QuorumSiteScope::entry_node_site_only(cx.cluster.me);
         let holders = cx.cluster.joint_quorum(key, Threshold::Half, scope);
         let has_copy = |node| copies.iter().any(|(holder, _)| *holder == node);
         if holders.is_joint() && !holders.is_met(has_copy) {
@@ -87,7 +87,7 @@ pub(super) fn result_if_copies_agree(
         return quorum_read::to_get_reply(cx, key, &state).ok();
     }
     // An expired strong value needs a real get, because the owners must agree on its deletion first.
-    let now_ms = cx.time_for_expiry(&state)?;
+    let now_ms = cx.now_for_expiry_check(&state)?;
     let is_current = state.expires_at_ms().is_none_or(|at| now_ms < at);
     is_current.then(|| strong::to_get_reply(cx, key, &state, 0, 0))
 }

@@ -25,7 +25,7 @@ use crate::{
 
 /// The sender, id and ring epoch of a range read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct PageCaller {
+pub(crate) struct PageRequester {
     pub(crate) from: NodeId,
     pub(crate) id: RpcId,
     pub(crate) epoch: RingEpoch,
@@ -34,9 +34,9 @@ pub(crate) struct PageCaller {
 /// The range reads that wait for this node's store.
 #[derive(Debug, Default)]
 pub(crate) struct RangeServer {
-    reads: BTreeMap<IoId, (PageCaller, PageRead)>,
+    reads: BTreeMap<IoId, (PageRequester, PageRead)>,
     /// The requests in `reads` by pool, for concurrency limits and deduplication.
-    pools: LiteMap<ConcurrencyPool, BTreeSet<PageCaller>>,
+    pools: LiteMap<ConcurrencyPool, BTreeSet<PageRequester>>,
 }
 
 impl RangeServer {
@@ -51,7 +51,7 @@ impl RangeServer {
         cx: &mut Cx<'_>,
         sources: DerivedTableSources<'_>,
         watchers: &mut Watchers,
-        caller: PageCaller,
+        caller: PageRequester,
         request: ReadRange,
     ) {
         let rules = ScanRules::for_request(cx, &request);
@@ -108,7 +108,7 @@ impl RangeServer {
     fn scan_or_reply(
         &mut self,
         cx: &mut Cx<'_>,
-        caller: PageCaller,
+        caller: PageRequester,
         read: PageRead,
         next: NextScan,
     ) {
@@ -138,7 +138,7 @@ impl RangeServer {
                 page: read.finish(cx),
             };
             if let Some(sync) = cx.replica.fsync_write_for_scanned(tokens) {
-                cx.out.persist(
+                cx.out.persist_node_state(
                     vec![sync],
                     AfterPersistAction::SendDigest(Box::new(receipt)),
                 );

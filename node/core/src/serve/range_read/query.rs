@@ -20,10 +20,10 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{
     merge_pages::{MergedPages, result_if_copies_agree},
-    query_plan::{QueryPlan, RowMatch, RowSource},
+    query_plan::{QueryPlan, RowMatchOutcome, RowSource},
 };
 use crate::{
-    effect::{internal_message::OperationNotice, observability_event::Event},
+    effect::{internal_message::LocalResultNotice, observability_event::Event},
     message::{
         Message, TrafficClass,
         range_read::{PAGE_BYTES, PageRejection, RangePage, ReadRange},
@@ -125,7 +125,7 @@ impl QueryOp {
             soft_deadline: now + deadline.since(now) / 4 * 3,
             deadline,
         };
-        op.begin_round(cx)?;
+        op.request_next_rows(cx)?;
         Ok(op)
     }
 
@@ -143,7 +143,7 @@ impl QueryOp {
             ..request.clone()
         };
         let mut op = Self::start(cx, handle, origin, &rest, deadline)?;
-        op.page_bytes = short.items.iter().map(QueryItem::bytes).sum();
+        op.page_bytes = short.items.iter().map(QueryItem::estimated_size).sum();
         op.page.items = short.items;
         op.page.digest = short.digest;
         cx.reserve_memory(&mut op.origin, op.page_bytes)?;
@@ -151,18 +151,18 @@ impl QueryOp {
     }
 
     /// Requests the next rows from a quorum of the owners, or from all owners for an index.
-    fn begin_round(&mut self, cx: &mut Cx<'_>) -> Result<(), ErrorBody> {
+    fn request_next_rows(&mut self, cx: &mut Cx<'_>) -> Result<(), ErrorBody> {
         self.pages.begin_next_round();
         self.rejections.clear();
         self.quorums = self.current_quorums(cx);
         self.check_quorum_reachable(cx)?;
         let mut first = self.uncalled_owners(cx);
         if let (RowSource::Items(_), Some(quorum)) = (&self.plan.source, self.quorums.first()) {
-            first = quorum.shortest_quorum(first);
+            first = quorum.shortest_prefix_with_quorum(first);
         }
         let rpc_timeout = first.iter().map(|node| cx.rpc_timeout(*node)).max();
         let pause = rpc_timeout.unwrap_or(cx.limits.replica_timeout_min);
-        self.pages.set_timer(cx, ResendTimer::new(pause));
+        self.pages.start_resend_timer(cx, ResendTimer::new(pause));
         for (at, node) in first.into_iter().enumerate() {
             self.pages.call(
                 cx,
@@ -180,7 +180,7 @@ impl QueryOp {
             RowSource::Items(key) if self.plan.bucket.mode_rules().uses_consensus() => {
                 [strong::paxos_quorum(cx, key)].into()
             }
-            RowSource::Items(key) => [cx.cluster.quorum(key, threshold)].into(),
+            RowSource::Items(key) => [cx.cluster.local_client_quorum(key, threshold)].into(),
             RowSource::Index(_) => {
                 let bucket = &self.plan.bucket.info;
                 let quorum = |partition| {
@@ -222,7 +222,7 @@ impl QueryOp {
     }
 
     /// Contacts more owners after a timeout or rejection. Requests values too, in case their source failed.
-    fn hedge(&mut self, cx: &mut Cx<'_>, nodes: impl IntoIterator<Item = NodeId>) {
+    fn call_additional_owners(&mut self, cx: &mut Cx<'_>, nodes: impl IntoIterator<Item = NodeId>) {
         self.pages
             .call_all(cx, nodes, &self.plan.next_rows_request(self.rows_max, true));
     }
@@ -243,7 +243,7 @@ impl QueryOp {
         {
             return Ok(self.wait_for_next_timeout());
         }
-        self.choose_candidates(cx);
+        self.merge_rows_into_candidates(cx);
         self.fill_page(cx)
     }
 
@@ -262,7 +262,7 @@ impl QueryOp {
             return Err(self.no_quorum_error(cx));
         }
         let next = self.uncalled_owners(cx).first().copied();
-        self.hedge(cx, next);
+        self.call_additional_owners(cx, next);
         Ok(())
     }
 
@@ -271,7 +271,7 @@ impl QueryOp {
     }
 
     fn responded_or_reachable(&self, cx: &Cx<'_>, node: NodeId) -> bool {
-        self.pages.has_responded(node) || cx.cluster.reaches(node)
+        self.pages.has_responded(node) || cx.cluster.can_reach(node)
     }
 
     fn on_timeout(&mut self, cx: &mut Cx<'_>) -> Result<(), ErrorBody> {
@@ -282,9 +282,9 @@ impl QueryOp {
             self.check_quorum_reachable(cx)?;
             let mut nodes = self.uncalled_owners(cx);
             if nodes.is_empty() {
-                nodes = self.pages.pending().collect();
+                nodes = self.pages.pending_nodes().collect();
             }
-            self.hedge(cx, nodes);
+            self.call_additional_owners(cx, nodes);
         }
         Ok(())
     }
@@ -299,7 +299,7 @@ impl QueryOp {
     }
 
     /// Makes the union of the owners' rows the candidates.
-    fn choose_candidates(&mut self, cx: &Cx<'_>) {
+    fn merge_rows_into_candidates(&mut self, cx: &Cx<'_>) {
         let pages = self.pages.take_responses();
         let merged = MergedPages::from_pages(
             pages.iter().map(|(node, page)| (*node, page)),
@@ -357,7 +357,7 @@ impl QueryOp {
         // Tombstones or differing replicas left the page unfilled. Expect more, and double the round size.
         let left = cx.limits.query_records_max - self.page.examined as usize;
         self.rows_max = (2 * self.rows_max).min(cx.limits.query_fetch_max).min(left);
-        self.begin_round(cx)?;
+        self.request_next_rows(cx)?;
         Ok(self.wait_for_next_timeout())
     }
 
@@ -371,9 +371,9 @@ impl QueryOp {
         let got = got.transpose()?.unwrap_or_default();
         self.examined_bytes += reply_size(&got);
         match self.plan.match_record(&store_key, &record, &got) {
-            RowMatch::Hit
+            RowMatchOutcome::Hit
                 if self.plan.queried_index().is_some() && !self.hits.insert(record.clone()) => {}
-            RowMatch::Hit => {
+            RowMatchOutcome::Hit => {
                 let (key, sort) = record.key_and_sort_key();
                 let item = QueryItem {
                     key: self.plan.queried_index().map_or_else(Bytes::new, |_| key),
@@ -382,15 +382,15 @@ impl QueryOp {
                     context: got.context.unwrap_or_default(),
                     version: got.version,
                 };
-                self.page_bytes += item.bytes();
+                self.page_bytes += item.estimated_size();
                 self.page.digest = self
                     .page
                     .digest
                     .wrapping_add(hash_item_state(&item, &record));
                 self.page.items.push(item);
             }
-            RowMatch::Skip => {}
-            RowMatch::Stale => {
+            RowMatchOutcome::Skip => {}
+            RowMatchOutcome::Stale => {
                 for node in holders {
                     self.stale_entries
                         .entry(node)
@@ -477,7 +477,7 @@ impl QueryOp {
             .last_examined
             .as_ref()
             .map(|key| self.plan.cursor_after(key));
-        cx.out.event(Event::Queried {
+        cx.out.emit_event(Event::Queried {
             examined: page.examined.into(),
             point_reads: self.read_count,
             returned: page.items.len() as u64,
@@ -505,7 +505,7 @@ impl QueryOp {
             let name = cx.cluster.node_name(node);
             errors.push(match self.rejections.get(&node) {
                 Some(rejection) => format!("{name}: {rejection}"),
-                None if !cx.cluster.reaches(node) => format!("{name}: unreachable"),
+                None if !cx.cluster.can_reach(node) => format!("{name}: unreachable"),
                 None if self.pages.was_called(node) => format!("{name}: no response"),
                 None => continue,
             });
@@ -514,7 +514,7 @@ impl QueryOp {
         if let Some(IndexInfo { name, .. }) = self.plan.queried_index()
             && self
                 .pages
-                .pending()
+                .pending_nodes()
                 .any(|node| self.is_building_index(node))
         {
             let mut message = format!(
@@ -547,14 +547,14 @@ impl QueryOp {
         ErrorBody::new(ErrorCode::Unavailable, message)
     }
 
-    fn try_step(&mut self, cx: &mut Cx<'_>, input: Input) -> Result<Flow, ErrorBody> {
+    fn try_handle_input(&mut self, cx: &mut Cx<'_>, input: Input) -> Result<Flow, ErrorBody> {
         match input {
-            Input::Reply(reply) => match self.pages.accept_reply(cx, reply) {
+            Input::Reply(reply) => match self.pages.unpack_awaited_reply(cx, reply) {
                 Some((from, Ok(page))) => return self.on_page(cx, from, page),
                 Some((from, Err(rejection))) => self.on_rejection(cx, from, rejection)?,
                 None => {}
             },
-            Input::Notice(OperationNotice::ReadResponse(number, response)) => {
+            Input::Notice(LocalResultNotice::ReadResponse(number, response)) => {
                 self.on_candidate_read(cx, number, *response)?;
                 return self.fill_page(cx);
             }
@@ -563,7 +563,7 @@ impl QueryOp {
                 self.plan.check_not_dropped(cx)?;
                 // Existing candidates stay valid. If there are none, restart the round with the new owners.
                 if self.candidates.is_empty() {
-                    self.begin_round(cx)?;
+                    self.request_next_rows(cx)?;
                 }
             }
             Input::Cancel => return Err(cancelled_error()),
@@ -575,7 +575,7 @@ impl QueryOp {
 
 impl Operation for QueryOp {
     fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
-        match self.try_step(cx, input) {
+        match self.try_handle_input(cx, input) {
             Ok(flow) => flow,
             // Return the partial page. If the error persists, the next request will report it.
             Err(_) if self.last_examined.is_some() => self.reply_with_page(cx),
@@ -617,7 +617,12 @@ fn hash_item_state(item: &QueryItem, record: &RecordKey) -> u64 {
 pub(crate) fn is_page_underfilled(request: &QueryRequest, page: &QueryReply) -> bool {
     page.cursor.is_some()
         && page.items.len() < request.limit as usize
-        && page.items.iter().map(QueryItem::bytes).sum::<usize>() < PAGE_BYTES
+        && page
+            .items
+            .iter()
+            .map(QueryItem::estimated_size)
+            .sum::<usize>()
+            < PAGE_BYTES
 }
 
 fn reply_size(got: &GetReply) -> usize {

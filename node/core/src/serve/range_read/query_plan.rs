@@ -9,12 +9,14 @@ use super::cursor::CursorScope;
 use crate::{
     cluster::buckets::Bucket,
     message::range_read::{EpochFence, RangeReadPurpose, ReadRange},
-    model::key::{prefix_upper_bound, successor},
+    model::key::{next_store_key, prefix_upper_bound},
     runtime::context::Cx,
     serve::{
         KEYS_PAGE_MAX,
         get::{self, quorum_read::ReadRules},
-        validate::{check_sort_key, invalid_argument_error, resolve_key, unsorted_bucket_error},
+        validate::{
+            check_sort_key, invalid_argument_error, resolve_bucket_and_key, unsorted_bucket_error,
+        },
     },
     storage::{
         RecordKey,
@@ -25,14 +27,14 @@ use crate::{
 
 /// A range of sort keys or terms.
 #[derive(Debug, Default)]
-struct Interval {
+struct SortKeyOrTermRange {
     /// The inclusive lower bound.
     low: Bytes,
     /// The exclusive upper bound; `None` if unbounded.
     high: Option<Bytes>,
 }
 
-impl Interval {
+impl SortKeyOrTermRange {
     /// Returns the interval that meets all conditions. `read` turns a bound into a sort key or term.
     fn from_conditions(
         range: &QueryRange,
@@ -53,7 +55,7 @@ impl Interval {
             .map(prefix_upper_bound)
             .filter(|past| !past.is_empty());
         Ok(Self {
-            high: [eq.as_deref().map(successor), past, to]
+            high: [eq.as_deref().map(next_store_key), past, to]
                 .into_iter()
                 .flatten()
                 .min(),
@@ -93,7 +95,7 @@ pub(super) struct QueryPlan {
     pub(super) rules: ReadRules,
     pub(super) order: ScanOrder,
     pub(super) limit: usize,
-    interval: Interval,
+    interval: SortKeyOrTermRange,
     /// The store keys of the whole query. `page_range` starts at this page, and `remaining` at the next row.
     full_range: StoreRange,
     page_range: StoreRange,
@@ -119,20 +121,20 @@ impl QueryPlan {
                 ));
             }
             QuerySource::Items(key) => {
-                let (_, collection) = resolve_key(cx, &request.bucket, key, &[])?;
+                let (_, collection) = resolve_bucket_and_key(cx, &request.bucket, key, &[])?;
                 let read = |bound: &Bytes| check_sort_key(bound).map(|()| bound.clone());
                 (
                     RowSource::Items(collection),
-                    Interval::from_conditions(&request.range, read)?,
+                    SortKeyOrTermRange::from_conditions(&request.range, read)?,
                 )
             }
             QuerySource::Index(name) => {
                 let index = bucket.find_index(name)?.clone();
-                let interval = term_interval(&index, &request.range)?;
+                let interval = index_term_range(&index, &request.range)?;
                 (RowSource::Index(index), interval)
             }
         };
-        let mut rules = get::read_rules(cx, &bucket, request.r, None)?;
+        let mut rules = get::build_quorum_read_rules(cx, &bucket, request.r, None)?;
         // Fallbacks hold only recent writes, so they cannot serve a range.
         rules.sloppy = false;
         let order = if request.reverse {
@@ -233,12 +235,12 @@ impl QueryPlan {
         store_key: &Bytes,
         record: &RecordKey,
         got: &GetReply,
-    ) -> RowMatch {
+    ) -> RowMatchOutcome {
         let Some(index) = self.queried_index() else {
             return if got.siblings.is_empty() {
-                RowMatch::Skip
+                RowMatchOutcome::Skip
             } else {
-                RowMatch::Hit
+                RowMatchOutcome::Hit
             };
         };
         let values = got
@@ -256,7 +258,7 @@ impl QueryPlan {
             .map(entry_of)
             .collect();
         if entries.iter().all(|(entry, _)| entry != store_key) {
-            return RowMatch::Stale;
+            return RowMatchOutcome::Stale;
         }
         // A record with several terms in the range is a hit only in the first page that has one of them.
         let mut matching = entries
@@ -266,16 +268,16 @@ impl QueryPlan {
             .clone()
             .all(|entry| self.page_range.contains(entry));
         if is_new && matching.any(|entry| entry == store_key) {
-            RowMatch::Hit
+            RowMatchOutcome::Hit
         } else {
-            RowMatch::Skip
+            RowMatchOutcome::Skip
         }
     }
 }
 
 /// What a query does with a record that it has read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum RowMatch {
+pub(super) enum RowMatchOutcome {
     Hit,
     /// The record is deleted, out of range, or belongs to another page.
     Skip,
@@ -283,7 +285,10 @@ pub(super) enum RowMatch {
     Stale,
 }
 
-fn term_interval(index: &IndexInfo, range: &QueryRange) -> Result<Interval, ErrorBody> {
+fn index_term_range(
+    index: &IndexInfo,
+    range: &QueryRange,
+) -> Result<SortKeyOrTermRange, ErrorBody> {
     let name = &index.name;
     let skipped = Bytes::from_static(secondary_index::UNINDEXABLE_MARKER_TERM);
     if range.skipped {
@@ -295,7 +300,7 @@ fn term_interval(index: &IndexInfo, range: &QueryRange) -> Result<Interval, Erro
                 "skipped values have no term; leave out eq, prefix, from and to",
             ));
         }
-        return Ok(Interval {
+        return Ok(SortKeyOrTermRange {
             low: skipped,
             high: None,
         });
@@ -305,7 +310,7 @@ fn term_interval(index: &IndexInfo, range: &QueryRange) -> Result<Interval, Erro
             "index {name:?} holds numbers and does not support prefix; use from and to"
         )));
     }
-    let Interval { low, high } = Interval::from_conditions(range, |bound| {
+    let SortKeyOrTermRange { low, high } = SortKeyOrTermRange::from_conditions(range, |bound| {
         let term = secondary_index::encode_term(index.kind, bound).map(Bytes::from);
         term.ok_or_else(|| {
             invalid_argument_error(format!(
@@ -314,18 +319,21 @@ fn term_interval(index: &IndexInfo, range: &QueryRange) -> Result<Interval, Erro
         })
     })?;
     // Exclude the entries of values that could not be indexed, which sort last.
-    Ok(Interval {
+    Ok(SortKeyOrTermRange {
         low: low.min(skipped.clone()),
         high: high.into_iter().chain([skipped]).min(),
     })
 }
 
 /// Returns the range of store keys that has all rows of an interval.
-fn store_key_range(source: &RowSource, Interval { low, high }: &Interval) -> StoreRange {
+fn store_key_range(
+    source: &RowSource,
+    SortKeyOrTermRange { low, high }: &SortKeyOrTermRange,
+) -> StoreRange {
     let prefix = source.store_key_prefix();
     let key_of = |bound: &[u8]| match source {
         RowSource::Items(_) => Bytes::from([&prefix, bound].concat()),
-        RowSource::Index(index) => secondary_index::term_prefix(index.id, bound).into(),
+        RowSource::Index(index) => secondary_index::exact_term_key_prefix(index.id, bound).into(),
     };
     let is_cut = |high: &Bytes| {
         matches!(source, RowSource::Index(_)) && high.len() > secondary_index::TERM_BYTES_MAX

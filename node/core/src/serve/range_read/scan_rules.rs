@@ -13,12 +13,12 @@ use crate::{
     model::{
         format_gate::LOST_RANGE_REPORTS_GATE, gc_epoch::GcEpoch, limits::Limits, versions::digest,
     },
-    replica::{Caller, Job, LocalRecord, merkle_hash::RecordHasher},
+    replica::{Job, JobRequester, LocalRecord, merkle_hash::RecordHasher},
     runtime::context::Cx,
     serve::{
         KEYS_PAGE_MAX,
         change_feed::{log::FeedLogs, log_page},
-        indexes::Indexes,
+        indexes::IndexBuildState,
     },
     storage::{
         BucketId, RecordKey, Table,
@@ -44,7 +44,7 @@ const CONCURRENT_ADMIN_SCANS_MAX: usize = 8;
 /// The state of the derived tables from which pages are read.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct DerivedTableSources<'a> {
-    pub(crate) indexes: &'a Indexes,
+    pub(crate) indexes: &'a IndexBuildState,
     pub(crate) logs: &'a FeedLogs,
 }
 
@@ -171,7 +171,7 @@ pub(super) fn permitted_key_range(request: &ReadRange) -> StoreRange {
     let mut keys = request.keys.clone();
     if request.kind == RangeReadPurpose::Quarantine {
         keys.start = keys.start.max(QUARANTINE_PREFIX.into());
-        keys.end_before(QUARANTINE_KEY_RANGE_END.into());
+        keys.truncate_before_key(QUARANTINE_KEY_RANGE_END.into());
     }
     keys
 }
@@ -209,9 +209,11 @@ pub(super) fn check_no_rows_missing(
         }
         RangeReadPurpose::Changes(log) => {
             // A consumer that starts or must resync needs a snapshot of the records, not just the log.
-            let follows = log
-                .after
-                .is_some_and(|after| sources.logs.is_complete_after(log.interest.bucket, after));
+            let follows = log.after.is_some_and(|after| {
+                sources
+                    .logs
+                    .has_all_entries_after(log.interest.bucket, after)
+            });
             let needs_records = !follows || !request.keys.is_empty();
             let tokens = log.interest.first..=log.interest.last;
             (needs_records && overlaps_lost_range(cx, bucket, &tokens))
@@ -235,8 +237,8 @@ pub(super) fn overlaps_lost_range(
 }
 
 /// Returns the parts of a transfer's range in which this node may be missing records.
-pub(super) fn incomplete_ranges(cx: &Cx<'_>, request: &ReadRange) -> MissingRanges {
-    if !LOST_RANGE_REPORTS_GATE.is_enabled_at(cx.cluster.version()) {
+pub(super) fn ranges_missing_records(cx: &Cx<'_>, request: &ReadRange) -> MissingRanges {
+    if !LOST_RANGE_REPORTS_GATE.is_enabled_at_version(cx.cluster.cluster_format_version()) {
         return MissingRanges::default();
     }
     let (first, last) = request.keys.token_range().into_inner();
@@ -255,7 +257,7 @@ fn is_strong_key(cx: &Cx<'_>, key: &RecordKey) -> bool {
 }
 
 /// Returns the page's extra metadata, with the fields that must be captured before the rows are scanned.
-pub(super) fn page_extra(
+pub(super) fn initial_page_metadata(
     cx: &Cx<'_>,
     sources: DerivedTableSources<'_>,
     request: &ReadRange,
@@ -290,7 +292,7 @@ pub(super) fn page_extra(
             Some(PageExtra::Transfer {
                 gc_epochs,
                 time_share: 0,
-                missing: incomplete_ranges(cx, request),
+                missing: ranges_missing_records(cx, request),
             })
         }
     })
@@ -338,10 +340,10 @@ impl<'a> RowBuilder<'a> {
                 values,
             } => {
                 let key = key_if_in_listing(store_key, *bucket, prefix)?;
-                row = comparable_row(cx, &key, value, *values);
+                row = row_for_replica_comparison(cx, &key, value, *values);
             }
             RangeReadPurpose::Items { values, .. } => {
-                row = comparable_row(cx, &record_key()?, value, *values);
+                row = row_for_replica_comparison(cx, &record_key()?, value, *values);
             }
             RangeReadPurpose::Index(_) => {}
             RangeReadPurpose::Changes(log) => {
@@ -366,7 +368,8 @@ impl<'a> RowBuilder<'a> {
             } => {
                 let receiver_has = !held.is_empty()
                     && held.contains(&self.hasher(cx).hash_without_paxos_vote(store_key, value));
-                if receiver_has || !self.may_transfer(cx, skipped_placements, &record_key()?, value)
+                if receiver_has
+                    || !self.should_transfer_record(cx, skipped_placements, &record_key()?, value)
                 {
                     return None;
                 }
@@ -388,7 +391,7 @@ impl<'a> RowBuilder<'a> {
     }
 
     /// True if the record is sent to the receiver. A corrupt record is left for other replicas to send.
-    fn may_transfer(
+    fn should_transfer_record(
         &self,
         cx: &mut Cx<'_>,
         skipped_placements: &[Placement],
@@ -402,9 +405,9 @@ impl<'a> RowBuilder<'a> {
         if is_excluded {
             return false;
         }
-        if !format::is_intact(key, value) {
+        if !format::has_valid_checksums(key, value) {
             // Submit a read, which detects the corruption and starts the recovery.
-            cx.submit_job_for(Caller::Nobody, key, Job::Read);
+            cx.submit_replica_job_for(JobRequester::Nobody, key, Job::Read);
             return false;
         }
         // The token range spans all buckets, including those that must not leave this site.
@@ -424,8 +427,13 @@ fn key_if_in_listing(store_key: &Bytes, bucket: BucketId, prefix: &[u8]) -> Opti
 }
 
 /// Returns a row that the coordinator compares with those of other owners.
-fn comparable_row(cx: &Cx<'_>, key: &RecordKey, value: &Bytes, with_record: bool) -> Row {
-    match trusted_digest_row(cx, key, value) {
+fn row_for_replica_comparison(
+    cx: &Cx<'_>,
+    key: &RecordKey,
+    value: &Bytes,
+    with_record: bool,
+) -> Row {
+    match digest_row_if_trusted(cx, key, value) {
         Some(row) if with_record && !row.is_deleted => Row {
             record: value.clone(),
             ..row
@@ -439,7 +447,7 @@ fn comparable_row(cx: &Cx<'_>, key: &RecordKey, value: &Bytes, with_record: bool
 }
 
 /// Returns a row with the digest of an item; `None` if this copy would not count in a get.
-fn trusted_digest_row(cx: &Cx<'_>, key: &RecordKey, value: &Bytes) -> Option<Row> {
+fn digest_row_if_trusted(cx: &Cx<'_>, key: &RecordKey, value: &Bytes) -> Option<Row> {
     let is_strong = is_strong_key(cx, key);
     // A scan can see a write before its completion reaches the node. Until then, gets return the older state,
     // so trusting this row would break monotonic reads.

@@ -10,7 +10,7 @@ use crate::{
         strong_paxos::{StrongRequest, StrongVote},
     },
     model::{gc_epoch::GcEpoch, versions::strong::Round},
-    replica::{AcceptorVote, Caller, Job, JobResult, PaxosResult, Rejection},
+    replica::{AcceptorVote, Job, JobRequester, JobResult, PaxosResult, Rejection},
     runtime::context::Cx,
     storage::{RecordKey, format},
 };
@@ -29,7 +29,7 @@ pub(crate) fn on_paxos_request(cx: &mut Cx<'_>, from: NodeId, id: RpcId, request
                 let job = Job::Accept(decoded.version_set, base, gc_epoch);
                 (key, round, job)
             }
-            Err(_) => return cx.out.event(Event::CorruptMessage { from }),
+            Err(_) => return cx.out.emit_event(Event::CorruptMessage { from }),
         },
     };
 
@@ -43,7 +43,7 @@ pub(crate) fn on_paxos_request(cx: &mut Cx<'_>, from: NodeId, id: RpcId, request
         );
         return send_vote(cx, from, id, AcceptorVote::Rejected(first), &record_key);
     }
-    cx.submit_job_for(Caller::Proposer(from, id), &record_key, job);
+    cx.submit_replica_job_for(JobRequester::Proposer(from, id), &record_key, job);
 }
 
 /// Sends this replica's vote to the proposer, once the vote is on disk.
@@ -64,7 +64,9 @@ pub(crate) fn on_vote_stored(
             cx.out
                 .send(to, TrafficClass::Data, Message::BaseMissing { id, key });
         }
-        JobResult::Rejected(Rejection::Limit(limit)) => cx.out.event(Event::Rejected { limit }),
+        JobResult::Rejected(Rejection::Limit(limit)) => {
+            cx.out.emit_event(Event::Rejected { limit })
+        }
         JobResult::Read(_)
         | JobResult::Coordinated { .. }
         | JobResult::Stored { .. }

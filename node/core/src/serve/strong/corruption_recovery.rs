@@ -13,11 +13,11 @@ use super::resend_timer;
 use crate::{
     message::strong_paxos::{StrongRequest, StrongVote},
     model::versions::{VersionSet, strong::Round},
-    replica::{Caller, CorruptionId, Job, OpHandle},
+    replica::{CorruptionId, Job, JobRequester, OpHandle},
     runtime::{
         context::Cx,
         operation_table::{
-            ExclusiveKeyRole, Flow, GcEpochSlots, Input, Operation, OperationFlags, Reply,
+            ExclusiveKeyRole, Flow, HeldGcEpochSlots, Input, Operation, OperationFlags, Reply,
         },
         scatter_gather::Gather,
     },
@@ -46,7 +46,7 @@ impl RecoveryOp {
         let mut others = cx.cluster.owners(&record_key);
         others.retain(|node| *node != cx.cluster.me);
         let ready = cx.cluster.config.phase == Phase::Stable && cx.may_vote_in_paxos(&record_key);
-        if others.is_empty() || !ready || !others.iter().all(|node| cx.cluster.reaches(*node)) {
+        if others.is_empty() || !ready || !others.iter().all(|node| cx.cluster.can_reach(*node)) {
             return None;
         }
         let mut op = Self {
@@ -73,12 +73,12 @@ impl RecoveryOp {
         let others = self.other_owners.iter().copied();
         self.promises.begin_next_round();
         self.promises
-            .set_timer(cx, resend_timer(cx, others.clone()));
+            .start_resend_timer(cx, resend_timer(cx, others.clone()));
         self.promises.call_all(cx, others, &prepare);
     }
 
     fn on_vote(&mut self, cx: &mut Cx<'_>, reply: Reply) -> Flow {
-        match self.promises.accept_reply(cx, reply) {
+        match self.promises.unpack_awaited_reply(cx, reply) {
             Some((from, StrongVote::Promised { record, gc_epoch })) => {
                 if cx.check_gc_epoch(from, self.record_key.token, gc_epoch)
                     && let Ok(decoded) = format::decode(&self.record_key, &record)
@@ -97,7 +97,7 @@ impl RecoveryOp {
             newest.merge(state).ok();
         }
         let job = Job::Recover(self.corruption_id, self.round, newest);
-        cx.submit_job_for(Caller::Nobody, &self.record_key, job);
+        cx.submit_replica_job_for(JobRequester::Nobody, &self.record_key, job);
         Flow::Finished
     }
 }
@@ -122,7 +122,7 @@ impl Operation for RecoveryOp {
 
     fn operation_flags(&self) -> OperationFlags {
         OperationFlags {
-            gc_slots: GcEpochSlots::for_token(self.record_key.token),
+            gc_slots: HeldGcEpochSlots::gc_slot_of_token(self.record_key.token),
             role: Some(ExclusiveKeyRole::Recovery(self.record_key.clone())),
             ..OperationFlags::default()
         }
@@ -137,19 +137,19 @@ mod tests {
     use crate::{
         message::Message,
         model::gc_epoch::GcEpoch,
-        node::fixture::{Fixture, node_id, record, record_key},
+        node::fixture::{Fixture, encoded_record, node_id, record_key},
         runtime::operation_table::ReplyBody,
     };
 
     #[test]
     fn strong_recovery_needs_promises_from_all_other_owners() {
         let mut fixture = Fixture::new(3);
-        fixture.store_raw("lock", Bytes::from_static(b"rotten"));
+        fixture.store_raw_record("lock", Bytes::from_static(b"rotten"));
         fixture.get("lock", 1);
         let cx = &mut fixture.node.shared.cx();
         let handle = cx.out.new_op_handle();
         let record_key = record_key(cx.cluster, "lock");
-        let record = record(&record_key, VersionSet::new());
+        let record = encoded_record(&record_key, VersionSet::new());
         let mut recover =
             RecoveryOp::start(cx, handle, record_key).expect("the corruption is known");
         for (owner, is_over) in [(2, false), (2, false), (3, true)] {

@@ -16,11 +16,11 @@ use quorate_gossip::Instant;
 use quorate_ring::{NodeId, Token};
 use quorate_wire::{Cause, ErrorBody, ErrorCode, Limit, Response, WriteReply};
 
-use super::{paxos_quorum, report_paxos_step, resend_timer, sign_context, to_get_reply};
+use super::{emit_paxos_step_event, paxos_quorum, resend_timer, sign_causal_context, to_get_reply};
 use crate::{
     cluster::hybrid_clock,
     effect::{
-        internal_message::{MissingDeltaBase, OperationNotice},
+        internal_message::{LocalResultNotice, MissingDeltaBase},
         observability_event::{Event, PaxosStep},
     },
     message::strong_paxos::{StrongRequest, StrongVote},
@@ -33,7 +33,9 @@ use crate::{
             VersionSet,
             strong::{
                 Ballot, OpOutcome, OpRejection, Round,
-                apply::{Condition, NotARetryProof, OpResult, StrongCommand, ballot_hashes},
+                apply::{
+                    Condition, NotARetryProof, OpResult, StrongCommand, recent_op_ballot_hashes,
+                },
             },
         },
     },
@@ -43,12 +45,12 @@ use crate::{
     runtime::{
         context::{Cx, Origin},
         operation_table::{
-            ExclusiveKeyRole, Flow, GcEpochSlots, Input, Operation, OperationFlags, Reply,
+            ExclusiveKeyRole, Flow, HeldGcEpochSlots, Input, Operation, OperationFlags, Reply,
         },
         resend_timer::ResendTimer,
         scatter_gather::Gather,
     },
-    serve::{peer_requests::repair_lagging, to_client_version},
+    serve::{peer_requests::repair_lagging_replica, to_client_version},
     storage::{RecordKey, format},
 };
 
@@ -121,7 +123,7 @@ impl ProposalPhase {
         until: Instant::START,
     };
 
-    const fn has_writes(&self) -> bool {
+    const fn is_proposing_writes(&self) -> bool {
         matches!(self, Self::Applying { .. } | Self::Accepting { .. })
     }
 }
@@ -199,7 +201,10 @@ impl ProposeOp {
         cx: &mut Cx<'_>,
         prepared: Option<(Round, VersionSet, GcEpoch)>,
     ) {
-        assert!(!self.phase.has_writes(), "a key has one proposal at a time");
+        assert!(
+            !self.phase.is_proposing_writes(),
+            "a key has one proposal at a time"
+        );
         let is_in_remote_site = |node| cx.cluster.is_in_remote_site(node);
         self.has_remote_promises =
             prepared.is_some() && self.quorum.voters().any(is_in_remote_site);
@@ -221,7 +226,7 @@ impl ProposeOp {
         let until = deadlines.fold(cx.now.mono + cx.limits.timeout_max, Instant::min);
         self.phase = ProposalPhase::Applying { writes, until };
         self.votes.begin_next_round();
-        cx.submit_job(
+        cx.submit_replica_job(
             self.handle,
             &self.record_key,
             Job::Propose(Box::new(proposal)),
@@ -229,16 +234,19 @@ impl ProposeOp {
     }
 
     /// Starts phase 1: asks all owners to promise a Paxos round higher than `above`.
-    fn prepare(&mut self, cx: &mut Cx<'_>, above: Round) -> Flow {
-        assert!(!self.phase.has_writes(), "a new round drops no write");
+    fn send_paxos_prepares(&mut self, cx: &mut Cx<'_>, above: Round) -> Flow {
+        assert!(
+            !self.phase.is_proposing_writes(),
+            "a new round drops no write"
+        );
         let Ok(round) = cx.replica.next_round(above, cx.cluster.ring.epoch()) else {
             return self.start_backoff(cx);
         };
         self.gc_epoch = cx.replica.gc_epoch(self.record_key.token);
         let newest = VersionSet::new();
-        self.begin_phase(cx, ProposalPhase::Preparing { round, newest });
-        report_paxos_step(cx, PaxosStep::Prepared);
-        cx.submit_job(self.handle, &self.record_key, Job::Promise(round));
+        self.begin_paxos_phase(cx, ProposalPhase::Preparing { round, newest });
+        emit_paxos_step_event(cx, PaxosStep::Prepared);
+        cx.submit_replica_job(self.handle, &self.record_key, Job::Promise(round));
         let me = cx.cluster.me;
         let others = self.quorum.owners().iter().filter(|node| **node != me);
         let key = self.record_key.clone();
@@ -248,11 +256,11 @@ impl ProposeOp {
     }
 
     /// Begins a Paxos phase, in which no earlier vote counts.
-    fn begin_phase(&mut self, cx: &Cx<'_>, phase: ProposalPhase) {
+    fn begin_paxos_phase(&mut self, cx: &Cx<'_>, phase: ProposalPhase) {
         self.phase = phase;
         self.votes.begin_next_round();
         self.votes
-            .set_timer(cx, resend_timer(cx, self.quorum.voters()));
+            .start_resend_timer(cx, resend_timer(cx, self.quorum.voters()));
     }
 
     /// Starts phase 2: asks all other owners to accept the state that the local replica has proposed.
@@ -297,17 +305,18 @@ impl ProposeOp {
             }
             _ => {}
         }
-        self.check_quorum(cx)
+        self.advance_if_quorum_voted(cx)
     }
 
     /// Advances if the current phase has its quorum, and abandons the Paxos round if no quorum is possible.
-    fn check_quorum(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn advance_if_quorum_voted(&mut self, cx: &mut Cx<'_>) -> Flow {
         let me = cx.cluster.me;
         let granted = self.owners_with_vote(Vote::Granted);
         let rejected = self.owners_with_vote(Vote::Rejected);
         // After a rejection, do not wait for unreachable owners. A higher round is more likely to succeed.
-        let is_lost =
-            |node| !rejected.is_empty() && (rejected.contains(&node) || !cx.cluster.reaches(node));
+        let is_lost = |node| {
+            !rejected.is_empty() && (rejected.contains(&node) || !cx.cluster.can_reach(node))
+        };
         match &mut self.phase {
             ProposalPhase::Preparing { round, newest } => {
                 let quorum = self.quorum.for_read_ring();
@@ -346,13 +355,13 @@ impl ProposeOp {
                 "a write is acknowledged only after a quorum has accepted it"
             );
             let state = &stored.record.version_set;
-            self.recent_ops = Some(ballot_hashes(state));
+            self.recent_ops = Some(recent_op_ballot_hashes(state));
             for (write, result) in writes.drain() {
                 let response = self.build_response(cx, &write.command, result, state, &accepted);
                 cx.reply(write.origin, response);
             }
         }
-        report_paxos_step(cx, PaxosStep::Agreed);
+        emit_paxos_step_event(cx, PaxosStep::Agreed);
         self.backoff.reset();
         self.propose_next_or_finish(cx)
     }
@@ -368,7 +377,7 @@ impl ProposeOp {
 
     /// Abandons the current Paxos round. Its writes are proposed again after a random pause.
     fn start_backoff(&mut self, cx: &mut Cx<'_>) -> Flow {
-        report_paxos_step(cx, PaxosStep::Preempted);
+        emit_paxos_step_event(cx, PaxosStep::Preempted);
         self.requeue_proposed_writes();
         // The competing proposer needs a round trip to finish. A shorter pause would make both fail.
         let round_trip = cx.cluster.round_trip_to_remote(self.quorum.voters());
@@ -496,7 +505,7 @@ impl ProposeOp {
         let live = state.siblings().filter(|_| is_last);
         Response::Written(WriteReply {
             unread_context: None,
-            context: sign_context(cx, &self.record_key, number),
+            context: sign_causal_context(cx, &self.record_key, number),
             siblings: live
                 .map(|(dot, s)| to_client_version(dot, s, false))
                 .collect(),
@@ -514,7 +523,7 @@ impl ProposeOp {
     }
 
     fn on_vote(&mut self, cx: &mut Cx<'_>, reply: Reply) -> Flow {
-        let Some((from, vote)) = self.votes.accept_reply(cx, reply) else {
+        let Some((from, vote)) = self.votes.unpack_awaited_reply(cx, reply) else {
             return self.wait_for_next_timeout();
         };
         let voted = match vote {
@@ -539,7 +548,7 @@ impl ProposeOp {
         if self.votes.is_current_rpc(missing.id) {
             self.votes.resend_to(cx, missing.replica);
         } else {
-            repair_lagging(cx, &self.record_key, missing);
+            repair_lagging_replica(cx, &self.record_key, missing);
         }
         self.wait_for_next_timeout()
     }
@@ -575,7 +584,7 @@ impl ProposeOp {
                     ballot,
                     stored,
                 };
-                self.begin_phase(cx, phase);
+                self.begin_paxos_phase(cx, phase);
                 self.send_accepts(cx, &state, delta.as_ref());
                 self.wait_for_next_timeout()
             }
@@ -593,7 +602,7 @@ impl ProposeOp {
                     // off, or the two would keep preempting each other.
                     return self.start_backoff(cx);
                 }
-                self.prepare(cx, above)
+                self.send_paxos_prepares(cx, above)
             }
             JobResult::Strong(PaxosResult::Voted(voted)) => {
                 let is_current = match (&voted, &self.phase) {
@@ -674,7 +683,7 @@ impl ProposeOp {
         self.requeue_proposed_writes();
         let name = rejection.wire_name();
         let why = if let Rejection::Limit(limit) = rejection {
-            cx.out.event(Event::Rejected { limit: *limit });
+            cx.out.emit_event(Event::Rejected { limit: *limit });
             hybrid_clock::explain_clock_rejection(*limit)
         } else {
             None
@@ -759,8 +768,8 @@ impl Operation for ProposeOp {
     fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
         match input {
             Input::Reply(reply) => self.on_vote(cx, reply),
-            Input::Notice(OperationNotice::JobDone(done)) => self.on_local_result(cx, done),
-            Input::Notice(OperationNotice::MissingBase(missing)) => {
+            Input::Notice(LocalResultNotice::JobDone(done)) => self.on_local_result(cx, done),
+            Input::Notice(LocalResultNotice::MissingBase(missing)) => {
                 self.on_missing_delta_base(cx, &missing)
             }
             Input::Notice(_) | Input::Cancel => self.wait_for_next_timeout(),
@@ -786,7 +795,7 @@ impl Operation for ProposeOp {
 
     fn operation_flags(&self) -> OperationFlags {
         OperationFlags {
-            gc_slots: GcEpochSlots::for_token(self.record_key.token),
+            gc_slots: HeldGcEpochSlots::gc_slot_of_token(self.record_key.token),
             role: Some(ExclusiveKeyRole::Proposer(self.record_key.clone())),
             is_forwarded: true,
             ..OperationFlags::default()

@@ -13,10 +13,10 @@ use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 use quorate_wire::{ErrorBody, ErrorCode, Response, UpdateKind};
 
-use super::{paxos_quorum, report_paxos_step, reproposal_request, to_get_reply};
+use super::{emit_paxos_step_event, paxos_quorum, reproposal_request, to_get_reply};
 use crate::{
     cluster::buckets::Bucket,
-    effect::{internal_message::OperationNotice, observability_event::PaxosStep},
+    effect::{internal_message::LocalResultNotice, observability_event::PaxosStep},
     message::{
         ReplicaKeyState,
         fetch_record::Fetch,
@@ -31,7 +31,7 @@ use crate::{
     runtime::{
         context::{Cx, Origin},
         operation_table::{
-            Flow, GcEpochSlots, Input, Operation, OperationFlags, Reply, cancelled_error,
+            Flow, HeldGcEpochSlots, Input, Operation, OperationFlags, Reply, cancelled_error,
         },
         resend_timer::ResendTimer,
         scatter_gather::Gather,
@@ -46,7 +46,7 @@ use crate::{
 
 /// One owner's response to a strong read.
 #[derive(Debug)]
-struct OwnerState {
+struct OwnerPaxosState {
     /// The ballot of the owner's state. None if the owner has no state for the key.
     ballot: Option<Ballot>,
     /// True if the owner has accepted its state in Paxos, and has not merely copied it in a repair.
@@ -56,7 +56,7 @@ struct OwnerState {
     is_digest: bool,
 }
 
-impl OwnerState {
+impl OwnerPaxosState {
     fn new(stored: Option<Arc<StoredRecord>>, accepted: bool, is_digest: bool) -> Self {
         let ballot = stored
             .as_ref()
@@ -86,7 +86,7 @@ pub(crate) struct StrongReadOp {
     notifiers: Nodes,
     /// The locally cached record. An owner with an identical record responds with `NotModified`.
     cached: Option<Arc<StoredRecord>>,
-    states: Gather<Fetch, OwnerState>,
+    states: Gather<Fetch, OwnerPaxosState>,
     /// The time of the last timeout. Requests sent before it are no longer waited for.
     overdue_before: Instant,
     /// True until the first timeout of a round, which is the time to hedge.
@@ -128,7 +128,7 @@ impl StrongReadOp {
             gc_epoch: GcEpoch::ZERO,
             deadline,
         };
-        cx.latencies.hedging.record_read();
+        cx.latencies.hedging.add_credit_for_read();
         op.fetch_initial_quorum(cx);
         probe_slow_replica(cx, &op.record_key, &op.quorum);
         op
@@ -144,7 +144,7 @@ impl StrongReadOp {
             self.uncalled_owners(cx)
         } else {
             self.quorum
-                .shortest_quorum(cx.reachable_by_latency(self.quorum.owners()))
+                .shortest_prefix_with_quorum(cx.reachable_by_latency(self.quorum.owners()))
         };
         first.retain(|node| !self.notifiers.contains(node));
         first.extend_from_slice(&self.notifiers);
@@ -153,7 +153,7 @@ impl StrongReadOp {
         let latencies = peers.map(|node| cx.latencies.tail_latency(*node, cx.limits));
         let pause = latencies.max().unwrap_or(cx.limits.replica_timeout_min);
         let timer = ResendTimer::new(pause).with_min_pause(cx.limits.replica_timeout_min);
-        self.states.set_timer(cx, timer);
+        self.states.start_resend_timer(cx, timer);
         for (at, node) in first.into_iter().enumerate() {
             self.fetch_from(cx, node, at == 0);
         }
@@ -167,11 +167,11 @@ impl StrongReadOp {
             cached_hash: None,
         };
         if node == cx.cluster.me {
-            cx.submit_job(self.handle, &self.record_key, Job::Read);
+            cx.submit_replica_job(self.handle, &self.record_key, Job::Read);
             return self.states.mark_pending(cx, node, fetch);
         }
-        fetch.cached_hash = self.cached.as_deref().map(StoredRecord::fingerprint);
-        cx.latencies.record_request(node, cx.now.mono);
+        fetch.cached_hash = self.cached.as_deref().map(StoredRecord::encoded_bytes_hash);
+        cx.latencies.record_request_sent(node, cx.now.mono);
         self.states.call(cx, node, fetch);
     }
 
@@ -180,7 +180,9 @@ impl StrongReadOp {
         let uncalled = self
             .quorum
             .missing_voters(|node| self.states.was_called(node));
-        uncalled.filter(|node| cx.cluster.reaches(*node)).collect()
+        uncalled
+            .filter(|node| cx.cluster.can_reach(*node))
+            .collect()
     }
 
     /// Sends the request to the remaining reachable owners. False if there are none.
@@ -194,13 +196,13 @@ impl StrongReadOp {
 
     /// Asks one more owner for each peer that takes longer than usual, if the budget allows it.
     fn hedge(&mut self, cx: &mut Cx<'_>) {
-        let pending = self.states.pending();
+        let pending = self.states.pending_nodes();
         let slow: Nodes = pending.filter(|node| *node != cx.cluster.me).collect();
         let mut others = cx
             .reachable_by_latency(&self.uncalled_owners(cx))
             .into_iter();
         for node in slow {
-            cx.latencies.record_slow_read(node, cx.limits);
+            cx.latencies.raise_tail_after_slow_read(node, cx.limits);
             if let Some(another) = others.next()
                 && cx.latencies.hedging.try_hedge()
             {
@@ -210,7 +212,7 @@ impl StrongReadOp {
     }
 
     fn on_fetched(&mut self, cx: &mut Cx<'_>, reply: Reply) -> Flow {
-        let Some((from, fetched)) = self.states.accept_reply(cx, reply) else {
+        let Some((from, fetched)) = self.states.unpack_awaited_reply(cx, reply) else {
             return self.wait_for_next_timeout();
         };
         if !cx.check_gc_epoch(from, self.record_key.token, fetched.gc_epoch) {
@@ -221,7 +223,8 @@ impl StrongReadOp {
                 .record_reply(from, request.sent_at, cx.now.mono);
             if self.is_before_hedge {
                 let elapsed = cx.now.mono.since(request.sent_at);
-                cx.latencies.record_fast_read(from, elapsed, cx.limits);
+                cx.latencies
+                    .lower_tail_after_fast_read(from, elapsed, cx.limits);
             }
         }
         let stored = match fetched.state {
@@ -237,7 +240,7 @@ impl StrongReadOp {
                 return self.wait_for_next_timeout();
             }
         };
-        let state = OwnerState::new(stored, fetched.accepted, fetched.digest);
+        let state = OwnerPaxosState::new(stored, fetched.accepted, fetched.digest);
         self.record_owner_state(cx, from, state)
     }
 
@@ -255,21 +258,30 @@ impl StrongReadOp {
                 return self.wait_for_next_timeout();
             }
         };
-        self.record_owner_state(cx, cx.cluster.me, OwnerState::new(stored, accepted, false))
+        self.record_owner_state(
+            cx,
+            cx.cluster.me,
+            OwnerPaxosState::new(stored, accepted, false),
+        )
     }
 
-    fn record_owner_state(&mut self, cx: &mut Cx<'_>, node: NodeId, state: OwnerState) -> Flow {
+    fn record_owner_state(
+        &mut self,
+        cx: &mut Cx<'_>,
+        node: NodeId,
+        state: OwnerPaxosState,
+    ) -> Flow {
         if let Some(stored) = &state.stored
             && let Err(error) = cx.reserve_record_memory(&mut self.origin, stored)
         {
             return cx.fail_with(self.origin, error);
         }
         self.states.record_response(node, state);
-        self.check_quorum(cx)
+        self.reply_if_quorum_agrees(cx)
     }
 
     /// Replies if a quorum has accepted one ballot. Otherwise asks more owners, or repairs them.
-    fn check_quorum(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn reply_if_quorum_agrees(&mut self, cx: &mut Cx<'_>) -> Flow {
         let mut least = None;
         for node in &self.notifiers {
             let Some(state) = self.states.response(*node) else {
@@ -280,7 +292,10 @@ impl StrongReadOp {
         // The result need not have the highest ballot. A higher one had no quorum when the read began, so
         // the read need not show it.
         let ballots = self.ballots().filter(|ballot| least <= *ballot);
-        if let Some(ballot) = ballots.filter(|ballot| self.is_chosen(*ballot)).max() {
+        if let Some(ballot) = ballots
+            .filter(|ballot| self.is_accepted_by_quorum(*ballot))
+            .max()
+        {
             return self.respond(cx, ballot);
         }
         let expects_more = self
@@ -298,7 +313,7 @@ impl StrongReadOp {
     }
 
     /// True if a quorum has accepted the ballot, before this read or through its repair.
-    fn is_chosen(&self, ballot: Option<Ballot>) -> bool {
+    fn is_accepted_by_quorum(&self, ballot: Option<Ballot>) -> bool {
         self.quorum.is_met(|node| {
             let is_repaired = self.repair_ballot == ballot && self.repairs.has_responded(node);
             let state = self.states.response(node);
@@ -307,7 +322,7 @@ impl StrongReadOp {
     }
 
     /// Returns the record with this ballot, if an owner has sent it with its value.
-    fn full_record(&self, ballot: Option<Ballot>) -> Option<&StoredRecord> {
+    fn full_record_for_ballot(&self, ballot: Option<Ballot>) -> Option<&StoredRecord> {
         let mut states = self.states.responses().map(|(_, state)| state);
         let full = states.find(|state| state.ballot == ballot && !state.is_digest)?;
         full.stored.as_deref()
@@ -328,12 +343,12 @@ impl StrongReadOp {
     /// Responds with the state of a ballot that a quorum has accepted.
     fn respond(&mut self, cx: &mut Cx<'_>, ballot: Option<Ballot>) -> Flow {
         let nothing = VersionSet::new();
-        let state = match self.full_record(ballot) {
+        let state = match self.full_record_for_ballot(ballot) {
             _ if ballot.is_none() => &nothing,
             Some(stored) => &stored.record.version_set,
             None => return self.fetch_value(cx, ballot),
         };
-        let Some(now_ms) = cx.time_for_expiry(state) else {
+        let Some(now_ms) = cx.now_for_expiry_check(state) else {
             // This node does not know the cluster's time, so it cannot tell whether the value has
             // expired. Let an owner decide that in a Paxos round.
             return self.forward_to_proposer(cx, UpdateKind::Read, None);
@@ -360,7 +375,7 @@ impl StrongReadOp {
         if ballot.is_none() {
             return self.forward_to_proposer(cx, UpdateKind::Read, None);
         }
-        let Some(stored) = self.full_record(ballot) else {
+        let Some(stored) = self.full_record_for_ballot(ballot) else {
             return self.fetch_value(cx, ballot);
         };
         let accept = StrongRequest::Accept {
@@ -374,16 +389,16 @@ impl StrongReadOp {
                 Some(_) | None => self.repairs.call(cx, node, accept.clone()),
             }
         }
-        report_paxos_step(cx, PaxosStep::ReadWroteBack);
+        emit_paxos_step_event(cx, PaxosStep::ReadWroteBack);
         self.repair_ballot = ballot;
         self.repairs
-            .set_timer(cx, ResendTimer::new(self.states.resend_interval() * 4));
+            .start_resend_timer(cx, ResendTimer::new(self.states.resend_interval() * 4));
         self.wait_for_next_timeout()
     }
 
     /// Handles an owner's vote on the repair.
-    fn on_vote(&mut self, cx: &mut Cx<'_>, reply: Reply) -> Flow {
-        let Some((from, vote)) = self.repairs.accept_reply(cx, reply) else {
+    fn on_write_back_vote(&mut self, cx: &mut Cx<'_>, reply: Reply) -> Flow {
+        let Some((from, vote)) = self.repairs.unpack_awaited_reply(cx, reply) else {
             return self.wait_for_next_timeout();
         };
         if self.repair_ballot.map(StrongVote::accepted) != Some(vote) {
@@ -391,7 +406,7 @@ impl StrongReadOp {
             return self.forward_to_proposer(cx, UpdateKind::Read, None);
         }
         self.repairs.record_response(from, ());
-        self.check_quorum(cx)
+        self.reply_if_quorum_agrees(cx)
     }
 
     /// Forwards the request to an owner, which proposes the state again and responds with the result.
@@ -435,7 +450,7 @@ impl StrongReadOp {
             // During a ring change, all replicas were already contacted, and one may be dead. If the others
             // differ, waiting for a second timeout could exhaust the request's time.
             if self.quorum.is_joint() {
-                return self.check_quorum(cx);
+                return self.reply_if_quorum_agrees(cx);
             }
             return self.wait_for_next_timeout();
         }
@@ -461,9 +476,11 @@ impl StrongReadOp {
 impl Operation for StrongReadOp {
     fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
         match input {
-            Input::Reply(reply) if self.repairs.is_current_rpc(reply.id) => self.on_vote(cx, reply),
+            Input::Reply(reply) if self.repairs.is_current_rpc(reply.id) => {
+                self.on_write_back_vote(cx, reply)
+            }
             Input::Reply(reply) => self.on_fetched(cx, reply),
-            Input::Notice(OperationNotice::JobDone(JobResult::Read(state))) => {
+            Input::Notice(LocalResultNotice::JobDone(JobResult::Read(state))) => {
                 self.on_local_read(cx, state)
             }
             Input::Notice(_) => self.wait_for_next_timeout(),
@@ -486,7 +503,7 @@ impl Operation for StrongReadOp {
 
     fn operation_flags(&self) -> OperationFlags {
         OperationFlags {
-            gc_slots: GcEpochSlots::for_token(self.record_key.token),
+            gc_slots: HeldGcEpochSlots::gc_slot_of_token(self.record_key.token),
             ..OperationFlags::cancellable_by(self.origin)
         }
     }

@@ -14,7 +14,7 @@ use crate::{
         maintenance::QUARANTINE_ITEMS_MAX,
         range_read::{PageExtra, RangePage, Row},
     },
-    model::{gc_epoch::GcEpoch, key::successor},
+    model::{gc_epoch::GcEpoch, key::next_store_key},
     node::fixture::{
         member,
         range_reads::{last_page, row},
@@ -56,8 +56,10 @@ fn listing_contacts_all_replicas_of_partition_with_large_n() {
     let uuid = |_| NodeUuid::ANY;
     let members = (1..=9).map(member).collect();
     let ring = Ring::initial(members, config.ring.partitions(), 7, 9).unwrap();
-    let config = config.begin_change(ring, Vec::new(), String::new(), uuid);
-    let config = config.switch_reads_to_new_ring(uuid).complete_change(uuid);
+    let config = config.begin_ring_change(ring, Vec::new(), String::new(), uuid);
+    let config = config
+        .switch_reads_to_new_ring(uuid)
+        .complete_ring_change(uuid);
     let mut catalogue = fixture.node.shared.cluster.catalogue.clone();
     let options = BucketOptions {
         n: Some(9),
@@ -82,11 +84,11 @@ fn listing_does_not_skip_keys_after_short_replica_page() {
     let mut keys = ["a", "b", "c"];
     keys.sort_by_key(|key| fixture.record_key(key).token);
     // This node has missed the first two keys.
-    fixture.store_raw(keys[2], fixture.peer_record(keys[2], "value"));
+    fixture.store_raw_record(keys[2], fixture.record_written_by_peer(keys[2], "value"));
     let request = list(&mut fixture, 2);
     for key in &keys[..2] {
         let record_key = fixture.record_key(key);
-        let record = fixture.peer_record(key, "");
+        let record = fixture.record_written_by_peer(key, "");
         let read = fixture.take_range_reads().remove(0);
         let mut page = last_page(vec![row(&record_key, record)]);
         page.last_key = Some(record_key.store_key());
@@ -117,7 +119,7 @@ fn explain_waits_for_hints_of_other_members() {
         if let Message::Hint { id, .. } = message {
             let body = HintMessage::Fetched(StoredHints {
                 complete: true,
-                hints: vec![(node_id(1), fixture.peer_record("cart", "milk"))],
+                hints: vec![(node_id(1), fixture.record_written_by_peer("cart", "milk"))],
                 gc_epoch: GcEpoch::ZERO,
             });
             fixture.receive_from(from, Message::Hint { id, body });
@@ -218,6 +220,6 @@ fn verify_page_ends_at_shortest_response() {
     let stop = |round: u32| Some(RecordKey::token_lower_bound(u64::MAX >> round).store_key());
     assert_eq!(
         verify(&mut fixture, &key, stop).next,
-        stop(3).as_deref().map(successor)
+        stop(3).as_deref().map(next_store_key)
     );
 }

@@ -28,14 +28,14 @@ fn patch_proceeds_after_failed_pre_read_unless_required() {
             write.w = Some(w);
             write.sloppy = Some(sloppy);
         });
-        assert_eq!(fixture.take_replicates(), [], "it reads first");
+        assert_eq!(fixture.take_replicate_messages(), [], "it reads first");
         for _ in 0..2 {
             for (from, id) in take_fetches(&mut fixture) {
                 fixture.receive_from(from, fetch_reply(id, ReplicaKeyState::Unreadable));
             }
         }
         assert_eq!(
-            fixture.take_replicates().is_empty(),
+            fixture.take_replicate_messages().is_empty(),
             !proceeds,
             "{text} {w} {sloppy}"
         );
@@ -102,12 +102,12 @@ fn a_patch_sends_only_its_fields() {
         });
         respond_to_fetches(&mut fixture);
         fixture.advance_ms(5);
-        fixture.take_replicates();
+        fixture.take_replicate_messages();
         write(&mut fixture, r#"{"field1":1,"field2":null}"#, |write| {
             write.ttl_ms = ttl_ms;
         });
         respond_to_fetches(&mut fixture);
-        let sizes = fixture.take_sent(|message| {
+        let sizes = fixture.take_sent_messages(|message| {
             let Message::Replicate { record, .. } = message else {
                 return None;
             };

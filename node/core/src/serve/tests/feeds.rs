@@ -41,7 +41,7 @@ pub(super) fn peer_page(peer: NodeId, rows: Vec<Row>) -> RangePage {
 
 fn write(fixture: &mut Fixture, key: &str) {
     let put = fixture.put(key, |write| BUCKET.clone_into(&mut write.bucket));
-    for (from, id) in fixture.take_replicates() {
+    for (from, id) in fixture.take_replicate_messages() {
         fixture.ack_durable(from, id);
     }
     fixture.expect_written(put);
@@ -173,7 +173,7 @@ fn write_wakes_waiting_feed_request() {
 }
 
 fn take_watches(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, WatchRequest))> {
-    fixture.take_sent(|message| match message {
+    fixture.take_sent_messages(|message| match message {
         Message::Watch { id, request } => Some((*id, *request)),
         _ => None,
     })
@@ -245,5 +245,5 @@ fn waiter_watches_before_reading_and_rereads_only_when_notified() {
     assert_eq!(respond_to_fetches(&mut fixture), 0, "that watch has ended");
     fixture.receive_from(peer, Message::Watching { id: second });
     respond_to_fetches(&mut fixture);
-    assert_eq!(fixture.expect_read(request).siblings.len(), 1);
+    assert_eq!(fixture.expect_get_reply(request).siblings.len(), 1);
 }

@@ -40,7 +40,7 @@ fn with_items(letters: &str) -> Fixture {
             write.sort = letter.to_string().into();
             write.value = Some(format!(r#"{{"t":"{letter}"}}"#).into());
         });
-        for (from, id) in fixture.take_replicates() {
+        for (from, id) in fixture.take_replicate_messages() {
             fixture.ack_durable(from, id);
         }
         fixture.expect_written(put);
@@ -193,7 +193,7 @@ fn query_ignores_page_from_before_config_change() {
     let mut fixture = with_items("");
     let page = query(&mut fixture, |_| {});
     let early = fixture.take_range_reads().remove(0);
-    fixture.register_directories();
+    fixture.register_data_directories();
     fixture.receive_peer_page(&early, Ok(last_page(Vec::new())));
     assert!(fixture.reply_for(page).is_none());
     reply(&mut fixture, |_| {});
@@ -228,7 +228,7 @@ fn index_query_hits_on_one_owner_and_reports_stale_entries() {
     fixture.receive_peer_page(&read, Ok(last_page(vec![row])));
     respond_to_fetches(&mut fixture);
     assert_eq!(sort_keys(&fixture, page), "a");
-    let reports = fixture.take_sent(|message| match message {
+    let reports = fixture.take_sent_messages(|message| match message {
         Message::StaleIndexEntries { entries } => Some(entries.clone()),
         _ => None,
     });

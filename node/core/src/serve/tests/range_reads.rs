@@ -75,7 +75,7 @@ fn is_fenced(fixture: &mut Fixture, request: &ReadRange) -> bool {
     fixture.receive_range_read(2, request);
     fixture.release_disk_completions();
     assert_eq!(fixture.config().epoch, config.epoch);
-    let rejections = fixture.take_sent(|message| {
+    let rejections = fixture.take_sent_messages(|message| {
         matches!(
             message,
             Message::Ring {
@@ -147,7 +147,7 @@ fn listing_scan_stops_at_byte_limit() {
     fixture.node.shared.cluster.limits.listing_bytes_max = 1 << 20;
     let value = "x".repeat(1 << 20);
     for key in ["a", "b", "c", "d", "e", "f"] {
-        fixture.store_raw(key, fixture.peer_record(key, &value));
+        fixture.store_raw_record(key, fixture.record_written_by_peer(key, &value));
     }
     let mut read = listing(&fixture);
     let first = fixture.read_own_page(&read).unwrap();
@@ -163,7 +163,7 @@ fn listing_scan_stops_at_byte_limit() {
 fn item_page_includes_tombstone_rows() {
     let (mut fixture, [_, items, _]) = quorum_reads();
     let deleted = put(None, &mut dot_allocator(9), 1, &[], None);
-    fixture.store_raw("any", record(&fixture.record_key("any"), deleted));
+    fixture.store_raw_record("any", encoded_record(&fixture.record_key("any"), deleted));
     assert!(matches!(&fixture.read_own_page(&items).unwrap().rows[..], [row] if row.is_deleted));
 }
 

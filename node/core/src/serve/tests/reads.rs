@@ -30,7 +30,10 @@ fn fetch_reply_with_flags(
 }
 
 fn present(fixture: &Fixture, key: &str, version_set: &VersionSet) -> ReplicaKeyState {
-    ReplicaKeyState::Present(record(&fixture.record_key(key), version_set.clone()))
+    ReplicaKeyState::Present(encoded_record(
+        &fixture.record_key(key),
+        version_set.clone(),
+    ))
 }
 
 /// Starts a read whose session has seen a version vector entry that compaction has since removed from the
@@ -46,7 +49,7 @@ fn read_after_compaction(is_corrupt: bool) -> (Fixture, u64) {
         &[],
         Some("new"),
     );
-    fixture.store_raw("cart", record(&record_key, stored.clone()));
+    fixture.store_raw_record("cart", encoded_record(&record_key, stored.clone()));
     let cluster = &fixture.node.shared.cluster;
     let seen = cluster
         .context_key
@@ -73,7 +76,7 @@ fn read_after_compaction(is_corrupt: bool) -> (Fixture, u64) {
 #[test]
 fn session_read_after_vector_compaction_needs_all_replicas() {
     let (fixture, get) = read_after_compaction(false);
-    assert_eq!(fixture.expect_read(get).siblings.len(), 1);
+    assert_eq!(fixture.expect_get_reply(get).siblings.len(), 1);
     let (fixture, get) = read_after_compaction(true);
     assert_eq!(fixture.error_code(get), "stale");
 }
@@ -82,13 +85,16 @@ fn session_read_after_vector_compaction_needs_all_replicas() {
 fn matching_digest_counts_towards_read_quorum() {
     let mut fixture = Fixture::new(3);
     let stored = put(None, &mut dot_allocator(9), 1, &[], Some("milk"));
-    fixture.store_raw("cart", record(&fixture.record_key("cart"), stored.clone()));
+    fixture.store_raw_record(
+        "cart",
+        encoded_record(&fixture.record_key("cart"), stored.clone()),
+    );
     let get = fixture.get("cart", 2);
     let (from, id) = take_fetches(&mut fixture)[0];
     let state = present(&fixture, "cart", &stored.without_values());
     fixture.receive_from(from, fetch_reply_with_flags(id, state, false, true));
     assert_eq!(
-        fixture.expect_read(get).siblings[0].value.as_deref(),
+        fixture.expect_get_reply(get).siblings[0].value.as_deref(),
         Some(&b"milk"[..])
     );
 }
@@ -98,7 +104,10 @@ fn get_is_rejected_while_large_records_exhaust_memory_limit() {
     let mut fixture = Fixture::new(3);
     let large = "x".repeat(10_000).leak();
     let stored = put(None, &mut dot_allocator(9), 1, &[], Some(large));
-    fixture.store_raw("cart", record(&fixture.record_key("cart"), stored.clone()));
+    fixture.store_raw_record(
+        "cart",
+        encoded_record(&fixture.record_key("cart"), stored.clone()),
+    );
     fixture.node.shared.cluster.limits.request_bytes_max = 1;
     // Both gets are admitted before the size of the record is known.
     fixture.holds_reads = true;
@@ -109,7 +118,7 @@ fn get_is_rejected_while_large_records_exhaust_memory_limit() {
     let (from, id) = take_fetches(&mut fixture)[0];
     let state = present(&fixture, "cart", &stored);
     fixture.receive_from(from, fetch_reply(id, state));
-    assert_eq!(fixture.expect_read(first).siblings.len(), 1);
+    assert_eq!(fixture.expect_get_reply(first).siblings.len(), 1);
     assert_eq!(fixture.node.shared.load.bytes, 0);
 }
 
@@ -118,7 +127,7 @@ fn large_get_flood_does_not_block_small_requests() {
     let mut fixture = Fixture::new(3);
     let large = "x".repeat(10_000).leak();
     let stored = put(None, &mut dot_allocator(9), 1, &[], Some(large));
-    fixture.store_raw("cart", record(&fixture.record_key("cart"), stored));
+    fixture.store_raw_record("cart", encoded_record(&fixture.record_key("cart"), stored));
     fixture.node.shared.cluster.limits.request_bytes_max = 100_000;
     let [.., rejected] = [(); 20].map(|()| fixture.get("cart", 2));
     assert_eq!(fixture.error_code(rejected), "overloaded");
@@ -171,7 +180,7 @@ fn replicate_or_fetch(fixture: &mut Fixture, record: Option<Bytes>) {
 /// Returns a node that has found its record of `cart` corrupt, and the requests that its recovery has sent.
 fn start_recovery() -> (Fixture, Vec<(NodeId, RpcId)>) {
     let mut fixture = Fixture::new(3);
-    fixture.store_raw("cart", Bytes::from_static(b"rotten"));
+    fixture.store_raw_record("cart", Bytes::from_static(b"rotten"));
     replicate_or_fetch(&mut fixture, None);
     let sent = take_fetches(&mut fixture);
     (fixture, sent)
@@ -182,7 +191,7 @@ fn start_recovery() -> (Fixture, Vec<(NodeId, RpcId)>) {
 fn with_suspect_record() -> (Fixture, VersionSet) {
     let (mut fixture, _) = start_recovery();
     let stored = put(None, &mut dot_allocator(9), 1, &[], Some("milk"));
-    let copy = record(&fixture.record_key("cart"), stored.clone());
+    let copy = encoded_record(&fixture.record_key("cart"), stored.clone());
     replicate_or_fetch(&mut fixture, Some(copy));
     take_fetches(&mut fixture);
     (fixture, stored)
@@ -191,14 +200,14 @@ fn with_suspect_record() -> (Fixture, VersionSet) {
 #[test]
 fn recovery_does_not_count_empty_rebuilding_replica() {
     let (mut fixture, sent) = start_recovery();
-    let state = ReplicaKeyState::Present(fixture.peer_record("cart", "old"));
+    let state = ReplicaKeyState::Present(fixture.record_written_by_peer("cart", "old"));
     fixture.receive_from(sent[0].0, fetch_reply(sent[0].1, state));
     fixture.receive_from(
         sent[1].0,
         fetch_reply_with_flags(sent[1].1, ReplicaKeyState::Absent, true, false),
     );
     assert_eq!(
-        fixture.read_raw("cart"),
+        fixture.read_raw_record("cart"),
         Some(Bytes::from_static(b"rotten"))
     );
 }
@@ -207,8 +216,9 @@ fn recovery_does_not_count_empty_rebuilding_replica() {
 fn suspect_record_is_flagged_and_never_sent_as_digest() {
     let (fixture, _) = with_suspect_record();
     let key = fixture.record_key("cart");
-    let stored = crate::replica::LocalRecord::decode(&key, &fixture.read_raw("cart").unwrap());
-    let omissions = crate::replica::FetchOptions {
+    let stored =
+        crate::replica::LocalRecord::decode(&key, &fixture.read_raw_record("cart").unwrap());
+    let omissions = crate::replica::ReadReplyOptions {
         digest_threshold: Some(0),
         cached_hash: None,
     };
@@ -227,7 +237,7 @@ fn record_stays_suspect_after_read_of_one_other_replica() {
     let get = fixture.get("cart", 1);
     let (from, id) = take_fetches(&mut fixture)[0];
     fixture.receive_from(from, fetch_reply(id, present(&fixture, "cart", &stored)));
-    fixture.expect_read(get);
+    fixture.expect_get_reply(get);
     assert!(fixture.stored_record("cart").unwrap().suspect);
 }
 
@@ -247,16 +257,16 @@ fn suspect_record_is_repaired_once_after_read_of_all_replicas() {
 #[test]
 fn read_repairs_stale_replica() {
     let mut fixture = Fixture::new(3);
-    fixture.store_raw("cart", fixture.peer_record("cart", "milk"));
+    fixture.store_raw_record("cart", fixture.record_written_by_peer("cart", "milk"));
     fixture.get("cart", 2);
     let (from, id) = take_fetches(&mut fixture)[0];
     fixture.receive_from(from, fetch_reply(id, ReplicaKeyState::Absent));
-    assert_eq!(fixture.take_replicates()[0].0, from);
+    assert_eq!(fixture.take_replicate_messages()[0].0, from);
 }
 
 /// Starts a majority read of a key that only this node has. The second replica's disk is full.
 fn read_with_full_replica(fixture: &mut Fixture, pr: u8) -> u64 {
-    fixture.store_raw("cart", fixture.peer_record("cart", "milk"));
+    fixture.store_raw_record("cart", fixture.record_written_by_peer("cart", "milk"));
     let get = fixture.request(Request::Get(GetRequest {
         bucket: "default".to_owned(),
         key: "cart".into(),
@@ -266,7 +276,7 @@ fn read_with_full_replica(fixture: &mut Fixture, pr: u8) -> u64 {
     }));
     let (from, id) = take_fetches(fixture)[0];
     fixture.receive_from(from, fetch_reply(id, ReplicaKeyState::Absent));
-    let (from, id) = fixture.take_replicates()[0];
+    let (from, id) = fixture.take_replicate_messages()[0];
     let verdict = WriteAck::Overloaded(Limit::DiskFull);
     fixture.receive_from(from, Message::Replicated { id, verdict });
     get
@@ -284,7 +294,7 @@ fn replica_out_of_space_counts_as_fallback_only_as_last_resort() {
     let mut fixture = Fixture::new(3);
     fixture.stop_peer(node_id(3));
     let get = read_with_full_replica(&mut fixture, 1);
-    let got = fixture.expect_read(get);
+    let got = fixture.expect_get_reply(get);
     assert_eq!(
         (got.siblings.len(), got.responded, got.fallbacks),
         (1, 2, 1)
@@ -322,7 +332,7 @@ fn read_is_not_resubmitted_to_slow_local_disk() {
         "a second job would be rejected"
     );
     fixture.release_disk_completions();
-    fixture.expect_read(get);
+    fixture.expect_get_reply(get);
 }
 
 #[test]
@@ -330,7 +340,7 @@ fn slow_fallback_read_does_not_change_hedge_delay() {
     let mut fixture = Fixture::new(5);
     let key = fixture.key_by_ownership(true);
     let cluster = &fixture.node.shared.cluster;
-    let fallback = cluster.fallbacks_for(&record_key(cluster, &key), node_id(1))[0];
+    let fallback = cluster.fallbacks_in_owner_site(&record_key(cluster, &key), node_id(1))[0];
     stop_other_owners(&mut fixture, &key);
     let tail_latency = |fixture: &Fixture| {
         let shared = &fixture.node.shared;

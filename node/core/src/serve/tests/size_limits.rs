@@ -1,6 +1,6 @@
 //! The limits on the size of a record, of its conflicts in a response, and of the reads before writes.
 
-use quorate_wire::{UpdateKind, Version, value_version::POINTER_BYTES_MAX};
+use quorate_wire::{UpdateKind, Version, value_version::CONFLICT_JSON_POINTER_BYTES_MAX};
 
 use super::*;
 
@@ -39,7 +39,7 @@ fn read(fixture: &mut Fixture, all_conflicts: bool) -> Version {
         ..GetRequest::default()
     }));
     respond_to_fetches(fixture);
-    fixture.expect_read(get).siblings[0].clone()
+    fixture.expect_get_reply(get).siblings[0].clone()
 }
 
 #[test]
@@ -51,7 +51,9 @@ fn oversized_record_can_be_read_and_shrunk_but_not_grown() {
     // Lower the limit to simulate a record that a merge has made too large.
     fixture.node.shared.cluster.limits.siblings_bytes_max = 0;
     let usual = read(fixture, false);
-    assert!(usual.conflicts.keys().map(String::len).sum::<usize>() <= POINTER_BYTES_MAX);
+    assert!(
+        usual.conflicts.keys().map(String::len).sum::<usize>() <= CONFLICT_JSON_POINTER_BYTES_MAX
+    );
     assert_eq!(usual.conflicts.len() + usual.omitted_conflicts as usize, 80);
 
     let before = fixture.table_contents(Table::Objects);

@@ -19,7 +19,7 @@ fn slow_report(fixture: &mut Fixture) -> SlowReport {
 fn slow_log_blames_late_replica() {
     let mut fixture = Fixture::new(3);
     let request = fixture.put("k", |write| write.w = Some(3));
-    let id = fixture.take_replicates()[0].1;
+    let id = fixture.take_replicate_messages()[0].1;
     fixture.advance_ms(1);
     fixture.ack_durable(node_id(2), id);
     fixture.advance_ms(199);
@@ -39,7 +39,7 @@ fn slow_log_blames_late_replica() {
 fn slow_log_ignores_unneeded_unresponsive_replica() {
     let mut fixture = Fixture::new(3);
     let request = fixture.put("k", |write| write.w = Some(2));
-    let id = fixture.take_replicates()[0].1;
+    let id = fixture.take_replicate_messages()[0].1;
     fixture.advance_ms(200);
     fixture.ack_durable(node_id(2), id);
     fixture.expect_written(request);
@@ -83,7 +83,7 @@ fn slow_log_ignores_reply_after_read_quorum() {
     for (peer, id) in sent {
         fixture.receive_from(peer, fetch_reply(id, ReplicaKeyState::Absent));
     }
-    let (peer, id) = fixture.take_replicates()[0];
+    let (peer, id) = fixture.take_replicate_messages()[0];
     fixture.ack_durable(peer, id);
     let other = if peer == node_id(2) {
         node_id(3)

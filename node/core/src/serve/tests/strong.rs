@@ -44,7 +44,7 @@ fn decode(fixture: &Fixture, key: &str, record: &Bytes) -> VersionSet {
 }
 
 fn paxos_requests(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, StrongRequest))> {
-    fixture.take_sent(|message| match message {
+    fixture.take_sent_messages(|message| match message {
         Message::Strong { id, request, .. } => Some((*id, request.clone())),
         _ => None,
     })
@@ -61,7 +61,7 @@ fn grant_all_votes(fixture: &mut Fixture, key: &str) -> Vec<Bytes> {
             StrongVote::accepted(ballot)
         } else {
             StrongVote::Promised {
-                record: record(&locate(fixture, key).0, VersionSet::new()),
+                record: encoded_record(&locate(fixture, key).0, VersionSet::new()),
                 gc_epoch: GcEpoch::ZERO,
             }
         };
@@ -197,7 +197,7 @@ fn strong_read_contacts_all_owners_before_write_back() {
     let contacted: Vec<NodeId> = fixture.sent.iter().map(|(to, _)| *to).collect();
     assert!(contacted.contains(&node_id(2)) && contacted.contains(&node_id(3)));
     grant_all_votes(&mut fixture, &key);
-    assert_eq!(fixture.expect_read(get).version, Some(1));
+    assert_eq!(fixture.expect_get_reply(get).version, Some(1));
 }
 
 #[test]
@@ -214,7 +214,7 @@ fn strong_read_overtaken_by_write_reproposes_immediately() {
     let vote = StrongVote::accepted(later);
     fixture.receive_from(from, Message::StrongVoted { id, vote });
     grant_all_votes(&mut fixture, &key);
-    assert_eq!(fixture.expect_read(get).version, Some(1));
+    assert_eq!(fixture.expect_get_reply(get).version, Some(1));
 }
 
 #[test]
@@ -223,7 +223,7 @@ fn strong_read_fetches_value_after_digests_agree() {
     let whole = write(&mut writer, &key, None);
     let (mut fixture, _) = first_owner();
     let metadata = decode(&fixture, &key, &whole).without_values();
-    let metadata = record(&locate(&fixture, &key).0, metadata);
+    let metadata = encoded_record(&locate(&fixture, &key).0, metadata);
     let get = get(&mut fixture, &key);
     for _ in 0..2 {
         respond_to_fetch(
@@ -235,7 +235,7 @@ fn strong_read_fetches_value_after_digests_agree() {
     }
     respond_to_fetch(&mut fixture, ReplicaKeyState::Present(whole), true, false);
     assert_eq!(
-        fixture.expect_read(get).siblings[0].value.as_deref(),
+        fixture.expect_get_reply(get).siblings[0].value.as_deref(),
         Some(&b"value"[..])
     );
 }
@@ -249,7 +249,7 @@ fn strong_read_contacts_both_rings_during_ring_change() {
 }
 
 fn gc_messages(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, GcMessage))> {
-    fixture.take_sent(|message| match message {
+    fixture.take_sent_messages(|message| match message {
         Message::Gc { id, body } => Some((*id, body.clone())),
         _ => None,
     })
@@ -364,7 +364,7 @@ fn strong_read_returns_value_that_expires_during_consensus() {
     fixture.receive_from(from, Message::StrongVoted { id, vote });
     fixture.advance_ms(150);
     grant_all_votes(&mut fixture, &key);
-    assert_eq!(fixture.expect_read(get).siblings.len(), 1);
+    assert_eq!(fixture.expect_get_reply(get).siblings.len(), 1);
 }
 
 /// Returns two nodes that received a key's state through a repair, and the record key. The first has promised
@@ -493,7 +493,7 @@ fn strong_write_needs_majority_in_both_rings() {
         let vote = if let StrongRequest::Accept { record, .. } = request {
             StrongVote::accepted(decode(&fixture, &key, &record).ballot().unwrap())
         } else {
-            let record = record(&locate(&fixture, &key).0, VersionSet::new());
+            let record = encoded_record(&locate(&fixture, &key).0, VersionSet::new());
             StrongVote::Promised {
                 record,
                 gc_epoch: GcEpoch::ZERO,

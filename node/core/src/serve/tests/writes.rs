@@ -12,14 +12,14 @@ use crate::{
 fn put_with_two_of_three_acks() -> (Fixture, NodeId) {
     let mut fixture = Fixture::new(3);
     fixture.put("cart", |write| write.w = Some(3));
-    let (from, id) = fixture.take_replicates()[0];
+    let (from, id) = fixture.take_replicate_messages()[0];
     fixture.ack_durable(from, id);
     (fixture, from)
 }
 
 fn is_sent_to(fixture: &mut Fixture, replica: NodeId) -> bool {
     fixture
-        .take_replicates()
+        .take_replicate_messages()
         .iter()
         .any(|(to, _)| *to == replica)
 }
@@ -42,9 +42,9 @@ fn ack_survives_config_change_unless_replica_is_suspended() {
 fn write_is_resent_only_after_gc_in_own_slot() {
     let (mut fixture, _) = put_with_two_of_three_acks();
     raise_gc_epoch(&mut fixture, "cart", 1);
-    assert_eq!(fixture.take_replicates(), []);
+    assert_eq!(fixture.take_replicate_messages(), []);
     raise_gc_epoch(&mut fixture, "cart", 0);
-    assert_eq!(fixture.take_replicates().len(), 1);
+    assert_eq!(fixture.take_replicate_messages().len(), 1);
 }
 
 /// Starts a write with W = 3 in a ring of four. Both other replicas are unresponsive, and the only
@@ -67,7 +67,7 @@ fn rejecting_replica_gets_fallback_unless_overloaded() {
         let mut fixture = Fixture::new(4);
         fixture.put(&fixture.key_by_ownership(true), |write| write.w = Some(3));
         for _ in 0..100 {
-            for (from, id) in fixture.take_replicates() {
+            for (from, id) in fixture.take_replicate_messages() {
                 let verdict = WriteAck::Overloaded(limit);
                 fixture.receive_from(from, Message::Replicated { id, verdict });
             }
@@ -98,7 +98,7 @@ fn coordinating_fallback_counts_own_hint_after_config_change() {
     let mut fixture = Fixture::new(7);
     let cluster = &fixture.node.shared.cluster;
     let key = fixture.find_key(|record_key, owners| {
-        cluster.fallbacks_for(record_key, node_id(1))[0] == node_id(1)
+        cluster.fallbacks_in_owner_site(record_key, node_id(1))[0] == node_id(1)
             && !owners.contains(&node_id(2))
     });
     stop_other_owners(&mut fixture, &key);
@@ -202,7 +202,7 @@ fn lww_write_keeps_timestamp_after_slow_pre_read() {
         for (from, id) in take_fetches(&mut fixture) {
             fixture.receive_from(from, fetch_reply(id, ReplicaKeyState::Absent));
         }
-        for (from, id) in fixture.take_replicates() {
+        for (from, id) in fixture.take_replicate_messages() {
             fixture.ack_durable(from, id);
         }
     }
@@ -224,7 +224,7 @@ fn hot_key(key_queue_max: usize) -> (Fixture, Vec<u64>) {
 fn hot_key_puts_share_disk_write_and_do_not_block_reads() {
     let (mut fixture, puts) = hot_key(100);
     let get = fixture.get("cart", 1);
-    assert_eq!(fixture.expect_read(get).siblings.len(), 0);
+    assert_eq!(fixture.expect_get_reply(get).siblings.len(), 0);
     fixture.cancel(puts[49]);
     assert_eq!(fixture.error_code(puts[49]), "unavailable");
     for _ in 0..4 {
@@ -236,7 +236,7 @@ fn hot_key_puts_share_disk_write_and_do_not_block_reads() {
         fixture.expect_written(*put);
     }
     let get = fixture.get("cart", 1);
-    assert_eq!(fixture.expect_read(get).siblings.len(), 49);
+    assert_eq!(fixture.expect_get_reply(get).siblings.len(), 49);
 }
 
 #[test]

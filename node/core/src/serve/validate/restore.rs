@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// Checks that a client's write has the fields of a restore exactly if it was authorized as one.
-pub(super) fn check_request(
+pub(super) fn check_restore_authorization(
     cx: &Cx<'_>,
     request: &mut WriteRequest,
     source: WriteSource,
@@ -56,7 +56,7 @@ pub(super) fn check_request(
 }
 
 /// Turns a restore into the write of its bucket's protocol.
-pub(super) fn validate(
+pub(super) fn to_validated_write(
     parts: CommonWriteFields,
     request: &mut WriteRequest,
     source: WriteSource,

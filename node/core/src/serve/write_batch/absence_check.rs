@@ -10,9 +10,9 @@ use quorate_ring::NodeId;
 use quorate_wire::BATCH_WRITES_MAX;
 
 use crate::{
-    effect::{internal_message::OperationNotice, outbox::ScanPurpose},
+    effect::{internal_message::LocalResultNotice, outbox::ScanPurpose},
     message::{Message, RpcId, TrafficClass, fetch_record::FindAbsentKeys},
-    model::key::successor,
+    model::key::next_store_key,
     replica::{OpHandle, absent_key_tracking::RangeWriteTracker},
     runtime::{
         context::Cx,
@@ -30,7 +30,7 @@ const SCAN_BYTES: usize = 64 << 10;
 
 /// A running check of which keys are absent from the local store.
 #[derive(Debug)]
-pub(super) struct AbsenceCheck {
+pub(super) struct LocalAbsenceScan {
     handle: OpHandle,
     /// Each key with its store key, in ascending order.
     keys: Vec<(RecordKey, Bytes)>,
@@ -42,10 +42,14 @@ pub(super) struct AbsenceCheck {
     present_keys: Vec<(Bytes, Bytes)>,
 }
 
-impl AbsenceCheck {
+impl LocalAbsenceScan {
     /// Starts the scan. Returns `None` if this node does not count for read quorums, or the keys violate the
     /// requirements of [`FindAbsentKeys`].
-    pub(super) fn start(cx: &mut Cx<'_>, handle: OpHandle, keys: Vec<RecordKey>) -> Option<Self> {
+    pub(super) fn start_local_scan(
+        cx: &mut Cx<'_>,
+        handle: OpHandle,
+        keys: Vec<RecordKey>,
+    ) -> Option<Self> {
         let is_valid = keys.len() <= BATCH_WRITES_MAX
             && keys.is_sorted_by(|left, right| left < right && left.bucket == right.bucket);
         let first = keys
@@ -53,7 +57,7 @@ impl AbsenceCheck {
             .filter(|_| is_valid && cx.replica.counts_for_read_quorum())?;
         let range = StoreRange {
             start: first.store_key(),
-            end: successor(&keys.last()?.store_key()),
+            end: next_store_key(&keys.last()?.store_key()),
         };
         let bounds = ScanBounds {
             only_bucket: Some(first.bucket),
@@ -89,8 +93,8 @@ impl AbsenceCheck {
     }
 
     /// Handles a result of the store. Returns true if it completes the lookup.
-    pub(super) fn on_store_result(&mut self, cx: &mut Cx<'_>, notice: OperationNotice) -> bool {
-        if let OperationNotice::ScanPage { records, more, .. } = notice {
+    pub(super) fn on_store_result(&mut self, cx: &mut Cx<'_>, notice: LocalResultNotice) -> bool {
+        if let LocalResultNotice::ScanPage { records, more, .. } = notice {
             // Ignore the scan if the store has gaps: it misses lost records, which may be refilled soon.
             if let Ok(records) = records
                 && cx.cluster.gaps.is_empty()
@@ -115,7 +119,7 @@ impl AbsenceCheck {
                     .queue_store_scan(ScanPurpose::ExistingRecords(self.handle), read);
                 return false;
             }
-        } else if let OperationNotice::Records(values) = notice {
+        } else if let LocalResultNotice::Records(values) = notice {
             for (position, (_, key)) in self.keys[self.scanned..].iter().enumerate() {
                 if !matches!(values.get(position), Some(Ok(None))) {
                     self.present_keys.push((key.clone(), Bytes::new()));
@@ -133,11 +137,11 @@ impl AbsenceCheck {
 
     /// True if the key at this position has no record and no job now. Positions must ascend from call to
     /// call.
-    pub(super) fn prove_absent(&self, cx: &mut Cx<'_>, position: usize) -> bool {
+    pub(super) fn is_key_proven_absent(&self, cx: &mut Cx<'_>, position: usize) -> bool {
         let (key, store_key) = &self.keys[position];
         cx.replica.counts_for_read_quorum()
             && cx.replica.has_no_in_memory_state(key)
-            && cx.replica.range_trackers.prove_absent(
+            && cx.replica.range_trackers.is_certainly_absent(
                 &self.tracker,
                 &cx.cluster.gaps,
                 key,
@@ -155,14 +159,14 @@ pub(crate) fn serve_peer_request(
     request: FindAbsentKeys,
 ) {
     let handle = cx.out.new_op_handle();
-    if operations.handles_of_type::<AbsenceCheckOp>().len() < cx.limits.scans_max
-        && let Some(lookup) = AbsenceCheck::start(cx, handle, request.keys)
+    if operations.handles_of_type::<AbsenceScanForPeerOp>().len() < cx.limits.scans_max
+        && let Some(lookup) = LocalAbsenceScan::start_local_scan(cx, handle, request.keys)
     {
         // Outlive the batch's deadline, so that scans on a hung disk stay counted and cannot pile up.
         let deadline = cx.now.mono + cx.limits.timeout_max;
         operations.register(
             handle,
-            AbsenceCheckOp {
+            AbsenceScanForPeerOp {
                 coordinator,
                 id,
                 lookup,
@@ -180,14 +184,14 @@ pub(crate) fn serve_peer_request(
 }
 
 #[derive(Debug)]
-struct AbsenceCheckOp {
+struct AbsenceScanForPeerOp {
     coordinator: NodeId,
     id: RpcId,
-    lookup: AbsenceCheck,
+    lookup: LocalAbsenceScan,
     deadline: Instant,
 }
 
-impl Operation for AbsenceCheckOp {
+impl Operation for AbsenceScanForPeerOp {
     fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
         let mut absent = Vec::new();
         match input {
@@ -196,9 +200,9 @@ impl Operation for AbsenceCheckOp {
                     return self.wait_for_next_timeout();
                 }
                 for (position, (key, _)) in self.lookup.keys.iter().enumerate() {
-                    absent.push(self.lookup.prove_absent(cx, position));
+                    absent.push(self.lookup.is_key_proven_absent(cx, position));
                     if absent[position] {
-                        cx.replica.cache_absence(key);
+                        cx.replica.cache_key_as_absent(key);
                     }
                 }
             }

@@ -21,7 +21,7 @@ use crate::{
 
 fn cluster() -> Fixture {
     let mut fixture = Fixture::new(3);
-    fixture.adopt_config(&fixture.config().with_version(ClusterVersion::V2));
+    fixture.adopt_config(&fixture.config().with_cluster_version(ClusterVersion::V2));
     fixture.sent.clear();
     fixture.store_log = Some(Vec::new());
     fixture
@@ -45,7 +45,7 @@ fn batch(count: u128) -> WriteBatchRequest {
 
 /// Makes both peers respond to their absence check. All keys are absent, except `present_key` on n3.
 fn respond_to_lookups(fixture: &mut Fixture, present_key: &str) {
-    let lookups = fixture.take_sent(|message| match message {
+    let lookups = fixture.take_sent_messages(|message| match message {
         Message::FindAbsent { id, request, .. } => Some((*id, request.keys.clone())),
         _ => None,
     });
@@ -61,7 +61,7 @@ fn respond_to_lookups(fixture: &mut Fixture, present_key: &str) {
 
 /// Makes both peers acknowledge their batch of records. n3 fails to store the key `rejected`.
 fn respond_to_copies(fixture: &mut Fixture, rejected: &str) {
-    let copies = fixture.take_sent(|message| match message {
+    let copies = fixture.take_sent_messages(|message| match message {
         Message::Handoff { id, request, .. } => Some((*id, request.records.clone())),
         _ => None,
     });
@@ -125,7 +125,7 @@ fn replica_stores_batch_without_reads_and_keeps_concurrent_write() {
         .map(|number| number.to_string())
         .map(|key| HandoffRecord {
             key: fixture.record_key(&key),
-            record: fixture.peer_record(&key, "paged"),
+            record: fixture.record_written_by_peer(&key, "paged"),
             hash: None,
             gc_epoch: GcEpoch::ZERO,
         });
@@ -166,7 +166,7 @@ fn replica_stores_batch_without_reads_and_keeps_concurrent_write() {
 fn batch_in_dense_key_range_costs_one_extra_read() {
     let mut fixture = cluster();
     for key in (128..1_000).map(|number| number.to_string()) {
-        fixture.store_raw(&key, fixture.peer_record(&key, "old"));
+        fixture.store_raw_record(&key, fixture.record_written_by_peer(&key, "old"));
     }
     let request = fixture.request(Request::WriteBatch(batch(256)));
     respond_to_lookups(&mut fixture, "");
@@ -184,7 +184,7 @@ fn batch_skips_only_inapplicable_writes() {
     batch.writes[1].key = "0".into();
     batch.writes[2].value = None;
     batch.writes[3].bucket = "other".to_owned();
-    fixture.store_raw("4", "corrupt".into());
+    fixture.store_raw_record("4", "corrupt".into());
     let request = fixture.request(Request::WriteBatch(batch));
     fixture.put("5", |_| {});
     respond_to_lookups(&mut fixture, "6");
@@ -210,7 +210,7 @@ fn batch_without_read_quorum_writes_nothing() {
     fixture.advance_ms(1_100);
     respond_to_lookups(&mut fixture, "");
     assert_eq!(outcomes(&fixture, request), [Skipped]);
-    assert_eq!(fixture.read_raw("0"), None);
+    assert_eq!(fixture.read_raw_record("0"), None);
 }
 
 #[test]

@@ -98,7 +98,9 @@ impl IncarnationTable {
         node: NodeId,
         announcement: &DataDirAnnouncement,
     ) -> (DataDirVerdict, bool) {
-        if self.is_uuid_of_other_node(node, announcement.uuid) || !self.has_capacity(node) {
+        if self.is_uuid_of_other_node(node, announcement.uuid)
+            || !self.can_track_another_data_dir(node)
+        {
             return (DataDirVerdict::Rejected, false);
         }
         let known_incarnations = self.known_incarnations.entry(node).or_default();
@@ -150,7 +152,7 @@ impl IncarnationTable {
     /// Merges an entry from another member's table into this table. True if this table has changed.
     pub(crate) fn merge_entry(&mut self, reported: &KnownIncarnation) -> bool {
         if self.is_uuid_of_other_node(reported.node, reported.uuid)
-            || !self.has_capacity(reported.node)
+            || !self.can_track_another_data_dir(reported.node)
         {
             return false;
         }
@@ -210,7 +212,10 @@ impl IncarnationTable {
     }
 
     /// Returns all known incarnations, starting after the member `last` and wrapping around.
-    pub(crate) fn iter_after(&self, last: NodeId) -> impl Iterator<Item = &KnownIncarnation> {
+    pub(crate) fn iter_wrapping_after_member(
+        &self,
+        last: NodeId,
+    ) -> impl Iterator<Item = &KnownIncarnation> {
         let later = self.known_incarnations.range((Excluded(last), Unbounded));
         let all = later.chain(self.known_incarnations.range(..=last));
         all.flat_map(|(_, known)| known)
@@ -228,7 +233,7 @@ impl IncarnationTable {
         }
     }
 
-    fn has_capacity(&self, node: NodeId) -> bool {
+    fn can_track_another_data_dir(&self, node: NodeId) -> bool {
         self.known_incarnations.len() < 2 * MEMBERS_MAX
             || self.known_incarnations.contains_key(&node)
     }

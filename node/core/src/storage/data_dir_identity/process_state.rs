@@ -11,7 +11,7 @@
 /// | `ServingSite` | yes | yes | yes | on strong keys that live only in its site |
 /// | `Serving` | yes | yes | yes | on strong keys and tombstone GC |
 ///
-/// See `Cx::submit_job_for`, `Cx::counts_toward_quorums`, `Replica::counts_for_reads`,
+/// See `Cx::submit_replica_job_for`, `Cx::counts_toward_quorums`, `Replica::counts_for_reads`,
 /// `Cx::may_vote_in_paxos` and `gc::voter`. Draining and store failure are tracked separately, because they
 /// can occur in any of these states.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -14,10 +14,10 @@ use quorate_ring::NodeUuid;
 
 use crate::model::versions::{
     Actor, Dot, OpHash,
-    codec::{Malformed, Reader, put_count, put_signed, put_varint},
+    codec::{Malformed, Reader, put_count, put_signed_varint, put_varint},
     counter::{
-        CompactedBase, CompactionRound, Counter, Increment, IncrementCopies, RecentIncrement,
-        Shard, ShardTotal, TtlWindowEnd,
+        CompactedBase, CompactionRound, Counter, DuplicateIncrementDots, IncrementIdentity,
+        RecentIncrement, Shard, ShardTotal, TtlWindowEnd,
     },
 };
 
@@ -51,7 +51,7 @@ pub(super) fn put_counter(out: &mut BytesMut, counter: &Counter) {
     put_count(out, base.sums.len());
     for (end, sum) in &base.sums {
         put_ttl_window_end(out, *end);
-        put_signed(out, *sum);
+        put_signed_varint(out, *sum);
     }
     put_count(out, base.actors.len());
     base.actors.iter().for_each(|actor| put_actor(out, *actor));
@@ -72,7 +72,7 @@ pub(super) fn read_counter(reader: &mut Reader<'_>) -> Result<Counter, Malformed
         Ok((read_increment(reader)?, read_duplicate_increment(reader)?))
     })?;
     let sums = read_list(reader, 2, |reader| {
-        Ok((read_ttl_window_end(reader)?, reader.read_signed()?))
+        Ok((read_ttl_window_end(reader)?, reader.read_signed_varint()?))
     })?;
     let actors = read_list(reader, ACTOR_BYTES, read_actor)?;
     let upto_ms = reader.varint()?;
@@ -101,7 +101,7 @@ pub(super) fn read_counter(reader: &mut Reader<'_>) -> Result<Counter, Malformed
 fn put_shard(out: &mut BytesMut, shard: &Shard) {
     for tally in [shard.current, shard.deleted] {
         put_varint(out, tally.n);
-        put_signed(out, tally.total);
+        put_signed_varint(out, tally.total);
     }
     put_ttl_window_end(out, shard.window_end);
     put_varint(out, shard.dedup_horizon_ms);
@@ -110,7 +110,7 @@ fn put_shard(out: &mut BytesMut, shard: &Shard) {
     for recent in shard.recent.iter() {
         put_varint(out, recent.n - before.0);
         put_increment(out, recent.increment);
-        put_signed(out, recent.at_ms.wrapping_sub(before.1).cast_signed());
+        put_signed_varint(out, recent.at_ms.wrapping_sub(before.1).cast_signed());
         before = (recent.n, recent.at_ms);
     }
 }
@@ -118,7 +118,7 @@ fn put_shard(out: &mut BytesMut, shard: &Shard) {
 fn read_shard(reader: &mut Reader<'_>) -> Result<Shard, Malformed> {
     let mut tally = || {
         let n = reader.varint()?;
-        let total = reader.read_signed()?;
+        let total = reader.read_signed_varint()?;
         Ok(ShardTotal { n, total })
     };
     let current = tally()?;
@@ -130,7 +130,7 @@ fn read_shard(reader: &mut Reader<'_>) -> Result<Shard, Malformed> {
     let recent = read_list(reader, INCREMENT_BYTES, |reader| {
         n = n.checked_add(reader.varint()?).ok_or(Malformed)?;
         let increment = read_increment(reader)?;
-        at_ms = at_ms.wrapping_add_signed(reader.read_signed()?);
+        at_ms = at_ms.wrapping_add_signed(reader.read_signed_varint()?);
         Ok(RecentIncrement {
             n,
             increment,
@@ -147,7 +147,7 @@ fn read_shard(reader: &mut Reader<'_>) -> Result<Shard, Malformed> {
     (current.n > 0).then_some(shard).ok_or(Malformed)
 }
 
-fn read_duplicate_increment(reader: &mut Reader<'_>) -> Result<IncrementCopies, Malformed> {
+fn read_duplicate_increment(reader: &mut Reader<'_>) -> Result<DuplicateIncrementDots, Malformed> {
     let at_ms = reader.varint()?;
     let dots = read_list(reader, ACTOR_BYTES, |reader| {
         let actor = read_actor(reader)?;
@@ -158,7 +158,7 @@ fn read_duplicate_increment(reader: &mut Reader<'_>) -> Result<IncrementCopies, 
         return Err(Malformed);
     }
     let dots = dots.into_iter().collect();
-    Ok(IncrementCopies { at_ms, dots })
+    Ok(DuplicateIncrementDots { at_ms, dots })
 }
 
 /// Reads a count, and then that many items of at least `bytes` each.
@@ -195,15 +195,15 @@ fn read_ttl_window_end(reader: &mut Reader<'_>) -> Result<TtlWindowEnd, Malforme
     Ok(TtlWindowEnd(reader.varint()?.wrapping_sub(1)))
 }
 
-fn put_increment(out: &mut BytesMut, increment: Increment) {
+fn put_increment(out: &mut BytesMut, increment: IncrementIdentity) {
     out.put_slice(&increment.op.to_bytes());
-    put_signed(out, increment.amount);
+    put_signed_varint(out, increment.amount);
 }
 
-fn read_increment(reader: &mut Reader<'_>) -> Result<Increment, Malformed> {
+fn read_increment(reader: &mut Reader<'_>) -> Result<IncrementIdentity, Malformed> {
     let op = OpHash::from_bytes(reader.read_array()?);
-    let amount = reader.read_signed()?;
-    Ok(Increment { op, amount })
+    let amount = reader.read_signed_varint()?;
+    Ok(IncrementIdentity { op, amount })
 }
 
 fn read_compaction_round(reader: &mut Reader<'_>) -> Result<CompactionRound, Malformed> {

@@ -20,8 +20,8 @@ use crate::model::{
         mode::document::{
             resolved_view::DocumentSize,
             state::{
-                DeltaOmittedFields, Document, EntryOrigin, Expiry, Field, FieldContent, FieldEntry,
-                RequestTag,
+                DeltaOmittedFields, Document, Expiry, Field, FieldContent, FieldEntry,
+                OriginatingWrite, RequestDedupTag,
             },
         },
     },
@@ -39,7 +39,7 @@ const HAS_SUPERSEDED_TAGS: u8 = 32;
 const FIELD_OVERHEAD_BYTES: usize = 14;
 
 /// Estimates how much longer the encoding is than the document's JSON text.
-pub(super) fn estimated_overhead(document: &Document) -> usize {
+pub(super) fn estimated_bytes_beyond_json(document: &Document) -> usize {
     DocumentSize::measure(&document.root).fields * FIELD_OVERHEAD_BYTES
 }
 
@@ -49,7 +49,7 @@ pub(super) fn put_document(out: &mut BytesMut, document: &Document, vector: &Ver
         put_expiry(out, omitted.expiry);
     }
     codec::put_varint(out, document.deleted_at_ms);
-    let mut coder = EntryCodec::new(vector);
+    let mut coder = FieldEntryCodec::new(vector);
     document.root.for_each_field(&mut |field| {
         put_text(out, &field.name);
         let has_children = !field.children.is_empty();
@@ -79,9 +79,9 @@ pub(super) fn read_document(
         None
     };
     let deleted_at_ms = reader.varint()?;
-    let mut coder = EntryCodec {
+    let mut coder = FieldEntryCodec {
         is_partial,
-        ..EntryCodec::new(vector)
+        ..FieldEntryCodec::new(vector)
     };
     let root = coder.read_field(reader, record, 0)?;
     Ok(Document {
@@ -115,15 +115,15 @@ fn read_text(reader: &mut Reader<'_>, record: &Bytes) -> Result<Bytes, Malformed
 }
 
 /// State for encoding each field entry relative to the record's version vector and the previous entry.
-struct EntryCodec<'a> {
+struct FieldEntryCodec<'a> {
     vector: &'a VersionVector,
-    last_origin: Option<EntryOrigin>,
+    last_origin: Option<OriginatingWrite>,
     last_expiry: Expiry,
     /// True if a field may be empty, which stands for its removal.
     is_partial: bool,
 }
 
-impl<'a> EntryCodec<'a> {
+impl<'a> FieldEntryCodec<'a> {
     const fn new(vector: &'a VersionVector) -> Self {
         Self {
             vector,
@@ -159,7 +159,7 @@ impl<'a> EntryCodec<'a> {
         let flags = self.next_entry_flags(entry);
         out.put_u8(flags);
         if flags & HAS_ORIGIN != 0 {
-            let EntryOrigin { dot, tag, date_ms } = entry.origin;
+            let OriginatingWrite { dot, tag, date_ms } = entry.origin;
             let index = self
                 .vector
                 .search_actor(dot.actor)
@@ -167,7 +167,7 @@ impl<'a> EntryCodec<'a> {
             codec::put_count(out, index);
             codec::put_varint(out, self.vector.entries()[index].1 - dot.n);
             out.put_u64_le(tag.0);
-            codec::put_signed(out, date_ms.wrapping_sub(previous_ms).cast_signed());
+            codec::put_signed_varint(out, date_ms.wrapping_sub(previous_ms).cast_signed());
         }
         if flags & HAS_EXPIRY != 0 {
             put_expiry(out, entry.expiry);
@@ -227,7 +227,7 @@ impl<'a> EntryCodec<'a> {
         let flags = reader.read_byte()?;
         let origin = match flags & HAS_ORIGIN {
             0 => self.last_origin.ok_or(Malformed)?,
-            _ => self.read_origin(reader)?,
+            _ => self.read_originating_write(reader)?,
         };
         let expiry = match flags & HAS_EXPIRY {
             0 => self.last_expiry,
@@ -244,8 +244,12 @@ impl<'a> EntryCodec<'a> {
             0 => 0,
             _ => reader.read_count(8)?,
         };
-        let hides =
-            (0..hidden).map(|_| reader.read_array().map(u64::from_le_bytes).map(RequestTag));
+        let hides = (0..hidden).map(|_| {
+            reader
+                .read_array()
+                .map(u64::from_le_bytes)
+                .map(RequestDedupTag)
+        });
         let entry = FieldEntry {
             origin,
             content,
@@ -258,19 +262,22 @@ impl<'a> EntryCodec<'a> {
             .ok_or(Malformed)
     }
 
-    fn read_origin(&self, reader: &mut Reader<'_>) -> Result<EntryOrigin, Malformed> {
+    fn read_originating_write(
+        &self,
+        reader: &mut Reader<'_>,
+    ) -> Result<OriginatingWrite, Malformed> {
         let index = usize::try_from(reader.varint()?).map_err(|_| Malformed)?;
         let (actor, counter) = *self.vector.entries().get(index).ok_or(Malformed)?;
         let n = counter
             .checked_sub(reader.varint()?)
             .filter(|n| *n > 0)
             .ok_or(Malformed)?;
-        Ok(EntryOrigin {
+        Ok(OriginatingWrite {
             dot: Dot { actor, n },
-            tag: RequestTag(u64::from_le_bytes(reader.read_array()?)),
+            tag: RequestDedupTag(u64::from_le_bytes(reader.read_array()?)),
             date_ms: self
                 .previous_entry_time_ms()
-                .wrapping_add_signed(reader.read_signed()?),
+                .wrapping_add_signed(reader.read_signed_varint()?),
         })
     }
 }

@@ -67,8 +67,8 @@ pub(super) fn encode_op_segment(strong: &StrongState) -> Bytes {
         BytesMut::with_capacity(16 + OP_BYTES_TYPICAL * (ops.len() + strong.writer_table.len()));
     codec::put_varint(&mut out, version.unwrap_or(0));
     codec::put_varint(&mut out, sent_ms);
-    put_ops(&mut out, ops, version.unwrap_or(0), sent_ms);
-    put_ops(
+    put_recorded_ops(&mut out, ops, version.unwrap_or(0), sent_ms);
+    put_recorded_ops(
         &mut out,
         &strong.writer_table,
         version.unwrap_or(0),
@@ -78,15 +78,15 @@ pub(super) fn encode_op_segment(strong: &StrongState) -> Bytes {
 }
 
 /// Encodes a strong key's state, except for the part that [`encode_op_segment`] covers.
-pub(super) fn put_strong(out: &mut BytesMut, strong: &StrongState) {
+pub(super) fn put_strong_state(out: &mut BytesMut, strong: &StrongState) {
     codec::put_varint(out, strong.version);
     codec::put_varint(out, strong.modified_ms);
     codec::put_varint(out, strong.dedup_horizon_ms);
     let tail = &strong.ops[segment_op_count(strong.ops.len())..];
-    put_ops(out, tail, strong.version, strong.modified_ms);
+    put_recorded_ops(out, tail, strong.version, strong.modified_ms);
 }
 
-fn put_ops(out: &mut BytesMut, ops: &[RecordedOp], newest_version: u64, newest_ms: u64) {
+fn put_recorded_ops(out: &mut BytesMut, ops: &[RecordedOp], newest_version: u64, newest_ms: u64) {
     codec::put_count(out, ops.len());
     let mut before = None;
     for recorded in ops {
@@ -114,7 +114,7 @@ fn put_ops(out: &mut BytesMut, ops: &[RecordedOp], newest_version: u64, newest_m
     }
 }
 
-pub(super) fn read_strong(
+pub(super) fn read_strong_state(
     reader: &mut Reader<'_>,
     segment: &[u8],
 ) -> Result<StrongState, Malformed> {
@@ -127,12 +127,12 @@ pub(super) fn read_strong(
         let mut segment = Reader::new(segment);
         let version = segment.varint()?;
         let sent_ms = segment.varint()?;
-        ops = read_ops(&mut segment, version, sent_ms)?;
-        writer_table = read_ops(&mut segment, version, sent_ms)?.into();
+        ops = read_recorded_ops(&mut segment, version, sent_ms)?;
+        writer_table = read_recorded_ops(&mut segment, version, sent_ms)?.into();
         segment.expect_end()?;
     }
     let older = ops.len();
-    ops.append(&mut read_ops(reader, version, modified_ms)?);
+    ops.append(&mut read_recorded_ops(reader, version, modified_ms)?);
     if older != segment_op_count(ops.len()) {
         return Err(Malformed);
     }
@@ -145,7 +145,7 @@ pub(super) fn read_strong(
     })
 }
 
-fn read_ops(
+fn read_recorded_ops(
     reader: &mut Reader<'_>,
     newest_version: u64,
     newest_ms: u64,
@@ -200,7 +200,7 @@ pub(super) fn put_vote(out: &mut BytesMut, vote: AcceptorState) {
 
 pub(super) fn read_vote(reader: &mut Reader<'_>) -> Result<AcceptorState, Malformed> {
     Ok(AcceptorState {
-        accepted: read_flag(reader)?,
+        accepted: read_bool(reader)?,
         promised: Round {
             sequence: HlcTimestamp::new(u64::from_le_bytes(reader.read_array()?)),
             actor: Actor {
@@ -211,7 +211,7 @@ pub(super) fn read_vote(reader: &mut Reader<'_>) -> Result<AcceptorState, Malfor
     })
 }
 
-fn read_flag(reader: &mut Reader<'_>) -> Result<bool, Malformed> {
+fn read_bool(reader: &mut Reader<'_>) -> Result<bool, Malformed> {
     match reader.read_byte()? {
         0 => Ok(false),
         1 => Ok(true),

@@ -10,7 +10,7 @@ use crate::{
         DotAllocator,
         strong::{
             Ballot, OpOutcome, OpRejection, RecordedOp, Round, StrongState,
-            apply::{Condition, NotARetryProof, StrongCommand, Update, VersionFloor, apply},
+            apply::{Condition, NotARetryProof, StrongCommand, Update, VersionNumberFloor, apply},
         },
         tests::fixtures,
     },
@@ -112,7 +112,7 @@ fn golden_strong() -> Record {
     ];
     let now_ms = 1_700_000_000_001;
     let ballot = Ballot { round, n: 2 };
-    let floor = VersionFloor {
+    let floor = VersionNumberFloor {
         bucket: 0,
         gc_epoch: 10,
     };

@@ -22,7 +22,7 @@ fn read_response(json: &'static str) -> Response {
 
 /// Runs the commands, responding to every read with `read`. Returns the writes and each command's reply.
 fn run_commands(read: &Response, commands: &[&str]) -> (Vec<WriteRequest>, Vec<Reply>) {
-    let mut env = Env::new(1);
+    let mut env = CommandEnv::new(1);
     env.time_ms = Some(1_000);
     let mut queue = KeyQueue::new("redis".to_owned(), "k".into(), Mode::Document);
     for (waiter, command) in commands.iter().enumerate() {
@@ -102,7 +102,7 @@ fn only_hset_proceeds_when_read_is_unavailable() {
 fn document_bucket_rejects_unsupported_and_binary_writes() {
     let words = ["name", "k", "1", "1"].map(Bytes::from);
     let accepted = COMMANDS.iter().filter(|command| command.may_write());
-    let accepted = accepted.filter(|command| DOCUMENTS.plan(command, &words).is_ok());
+    let accepted = accepted.filter(|command| DOCUMENTS.plan_command(command, &words).is_ok());
     let names: Vec<_> = accepted.map(|command| command.name).collect();
     assert_eq!(
         names.join(" "),
@@ -115,7 +115,7 @@ fn document_bucket_rejects_unsupported_and_binary_writes() {
             .collect();
         assert!(
             DOCUMENTS
-                .plan(lookup_and_check_arity(&words).unwrap(), &words)
+                .plan_command(lookup_and_check_arity(&words).unwrap(), &words)
                 .is_err()
         );
     }

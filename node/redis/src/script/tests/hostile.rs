@@ -64,7 +64,7 @@ fn deadline_aborts_script_and_rolls_back() {
         "",
     );
     let mut key = TestKey::new();
-    let error = show(&endless.run_until(&mut key.state, &mut key.env, is_late));
+    let error = show(&endless.run_with_deadline(&mut key.state, &mut key.env, is_late));
     assert!(error.contains("limit of time"), "{error}");
     assert_eq!(key.state, KeyState::default());
 }
@@ -85,7 +85,7 @@ fn deadline_interrupts_straight_line_code() {
         let is_late = move || polls.replace(polls.get() + 1) > 40;
         let script = call(&format!("local s, t, x = '1', {{}} {code}"), "");
         let mut key = TestKey::new();
-        let error = show(&script.run_until(&mut key.state, &mut key.env, is_late));
+        let error = show(&script.run_with_deadline(&mut key.state, &mut key.env, is_late));
         assert!(error.contains("limit of time"), "{code:.40}: {error}");
     }
 }

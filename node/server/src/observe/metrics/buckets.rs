@@ -130,7 +130,7 @@ impl BucketLabels {
         request: &Request,
         exists: impl FnOnce(&str) -> bool,
     ) -> Option<Arc<BucketSeries>> {
-        let Resource::Bucket(bucket) = AccessRight::required_for(request).resource else {
+        let Resource::Bucket(bucket) = AccessRight::required_for_request(request).resource else {
             return None;
         };
         if Op::for_request(request) == Op::Admin {

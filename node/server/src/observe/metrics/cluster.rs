@@ -332,7 +332,7 @@ mod tests {
             count_partitions(&stable, old, &[Placement::new(1)]),
             [64, 0, 0]
         );
-        let moving = stable.begin_change(ring(&["n2"], 128), Vec::new(), String::new(), uuid);
+        let moving = stable.begin_ring_change(ring(&["n2"], 128), Vec::new(), String::new(), uuid);
         for config in [&moving, &moving.switch_reads_to_new_ring(uuid)] {
             assert_eq!(
                 count_partitions(config, old, &[Placement::new(1)]),

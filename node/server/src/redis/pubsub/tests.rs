@@ -5,7 +5,7 @@ use std::{
     task::{Context, Poll, Waker},
 };
 
-use quorate_redis::command::{Handler, lookup};
+use quorate_redis::command::{CommandHandler, lookup};
 
 use super::*;
 use crate::{memory::budget::MemoryBudget, redis::peer_broadcast::PubSubMessage};
@@ -39,7 +39,7 @@ fn format_reply(reply: &Reply) -> String {
 fn run(subscriber: &mut Subscriber, command: &str) -> Vec<String> {
     let argv = split_args(command);
     let spec = lookup(&argv[0]).unwrap();
-    let Handler::Subscription(change) = spec.handler else {
+    let CommandHandler::Subscription(change) = spec.handler else {
         panic!("{command} changes no subscription");
     };
     let replies = subscriber.change_subscriptions(spec.name, change, &argv[1..]);

@@ -7,7 +7,10 @@ use quorate_wire::{AccessChange, AccessRules, ErrorCode, Subject};
 use serde::Serialize;
 
 use crate::cli::{
-    bulk::{progress_counters::BulkTally, restore_marker::Checkpoint, retry::Backoff},
+    bulk::{
+        progress_counters::ProgressCounters, restore_marker::UnfinishedRestoreMarker,
+        retry::Backoff,
+    },
     failure::Failure,
     terminal::output::print_note,
 };
@@ -30,15 +33,15 @@ pub(super) struct AccessRestorePlan {
     pub(super) warnings: Vec<String>,
     /// Marks an unfinished restore, whose missing grants would otherwise look deliberately removed.
     #[serde(skip)]
-    pub(super) checkpoint: Checkpoint,
+    pub(super) checkpoint: UnfinishedRestoreMarker,
 }
 
 /// Returns the cluster's access rules. Warns and returns `None` if this user may not read them.
-pub(super) async fn fetch(
+pub(super) async fn fetch_access_rules(
     client: &Client,
     retry_for: Option<Duration>,
 ) -> Result<Option<AccessRules>, Failure> {
-    let tally = BulkTally::default();
+    let tally = ProgressCounters::default();
     let mut backoff = Backoff::new(&tally, retry_for.or(Some(RETRY_FOR)));
     loop {
         match client.admin().access().await {
@@ -113,12 +116,12 @@ impl AccessRestorePlan {
     }
 
     /// Makes the changes, and adds a warning if some nodes have not confirmed them.
-    pub(super) async fn apply(
+    pub(super) async fn apply_to_cluster(
         &mut self,
         client: &Client,
         retry_for: Option<Duration>,
     ) -> Result<(), Failure> {
-        let tally = BulkTally::default();
+        let tally = ProgressCounters::default();
         let mut unconfirmed = Vec::new();
         for change in &self.changes {
             let mut backoff = Backoff::new(&tally, retry_for.or(Some(RETRY_FOR)));
@@ -136,7 +139,7 @@ impl AccessRestorePlan {
                 }
             };
         }
-        Checkpoint::remove_finished_markers(iter::once(&self.checkpoint));
+        UnfinishedRestoreMarker::remove_finished_markers(iter::once(&self.checkpoint));
         if !unconfirmed.is_empty() {
             self.warnings.push(format!(
                 "the restored access rules are not confirmed by {}",

@@ -9,8 +9,8 @@ use quorate_ring::Token;
 use quorate_wire::{BucketInfo, KeyItem, Mode, Name, record_name};
 
 use super::{
-    manifest::KeyPosition,
-    read::{BackupChain, DELETED_HASH},
+    manifest::KeySortPosition,
+    read::{BackupChain, DELETION_MARKER_HASH},
 };
 use crate::cli::terminal::output::print_note;
 
@@ -30,11 +30,11 @@ pub(super) async fn current_feed_cursor(client: &Client, bucket: &BucketInfo) ->
 
 /// Returns the keys that have changed since the newest backup of `chain`, and the new feed cursor. Returns
 /// `None` if the change feed is unusable, in which case the caller must list the whole bucket.
-pub(super) async fn since_backup(
+pub(super) async fn keys_changed_since_backup(
     client: &Client,
     chain: &BackupChain,
     bucket: &BucketInfo,
-) -> Option<(BTreeSet<KeyPosition>, Cursor)> {
+) -> Option<(BTreeSet<KeySortPosition>, Cursor)> {
     // A counter changes when increments expire. The feed reports that late, and the base has only the total.
     if bucket.mode == Mode::Counter {
         return None;
@@ -82,11 +82,11 @@ pub(super) fn merge_with_base_keys<'a>(
     chain: &'a BackupChain,
     bucket: &'a BucketInfo,
     id: BucketId,
-    changed: BTreeSet<KeyPosition>,
+    changed: BTreeSet<KeySortPosition>,
 ) -> impl Iterator<Item = (KeyItem, Bytes)> + 'a {
     let mut indexed = chain
         .index_entries(&bucket.name)
-        .filter(|(_, indexed)| indexed.hash != DELETED_HASH)
+        .filter(|(_, indexed)| indexed.hash != DELETION_MARKER_HASH)
         .peekable();
     let mut changed = changed.into_iter().peekable();
     let listed = iter::from_fn(move || {
@@ -103,7 +103,7 @@ pub(super) fn merge_with_base_keys<'a>(
     listed.map(
         move |(((token, _), Name { key, sort }), digest): (((Token, _), _), _)| {
             let stored = if bucket.sorted {
-                record_name::encode_item(&key, &sort)
+                record_name::encode_key_and_sort(&key, &sort)
             } else {
                 key.clone()
             };

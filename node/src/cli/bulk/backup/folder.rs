@@ -34,7 +34,7 @@ use self::cloud_storage::Objects;
 /// The file names of a manifest. A directory with either file holds a backup.
 pub(super) const FINISHED_MANIFEST: &str = "backup.json";
 pub(super) const UNFINISHED_MANIFEST: &str = "unfinished.json";
-const MANIFESTS: [&str; 2] = [FINISHED_MANIFEST, UNFINISHED_MANIFEST];
+const MANIFEST_FILE_NAMES: [&str; 2] = [FINISHED_MANIFEST, UNFINISHED_MANIFEST];
 const ENCRYPTED_SUFFIX: &str = ".age";
 
 /// The directory or object store prefix that holds one backup.
@@ -204,7 +204,8 @@ impl BackupFolder {
         let names = files.map(|file| Ok(file?.file_name().to_string_lossy().into_owned()));
         let names: io::Result<Vec<String>> = names.collect();
         let names = names.map_err(|error| self.io_failure("", &error))?;
-        let is_ours = |name: &String| MANIFESTS.contains(&name.trim_end_matches(ENCRYPTED_SUFFIX));
+        let is_ours =
+            |name: &String| MANIFEST_FILE_NAMES.contains(&name.trim_end_matches(ENCRYPTED_SUFFIX));
         // A new file system has `lost+found`, and a killed backup may have left a temporary file.
         let other = |name: &&String| {
             !["lock", "lost+found"].contains(&name.as_str()) && !name.starts_with(TEMP_FILE_PREFIX)
@@ -234,7 +235,7 @@ impl BackupFolder {
 
     /// Returns a suffix that makes this process's file names unique. An object store has no lock,
     /// so two backups may start under one prefix, and they must not overwrite each other's files.
-    pub(super) fn unique_suffix(&self) -> String {
+    pub(super) fn unique_file_name_suffix(&self) -> String {
         match &self.files {
             Files::Directory(_) => String::new(),
             #[cfg(feature = "object-store")]

@@ -17,19 +17,19 @@ pub(super) struct SelectionArgs {
 }
 
 /// The keys or the prefix to restore, and whether each was found. An empty selection matches every key.
-pub(super) struct Selection {
+pub(super) struct RestoreKeyFilter {
     matched: BTreeMap<Bytes, bool>,
     prefix_bytes: Option<usize>,
 }
 
 impl SelectionArgs {
-    pub(super) const fn is_partial(&self) -> bool {
+    pub(super) const fn selects_only_some_keys(&self) -> bool {
         !self.key.is_empty() || self.prefix.is_some()
     }
 
-    pub(super) fn selection(&self) -> Selection {
+    pub(super) fn to_key_filter(&self) -> RestoreKeyFilter {
         let selected = self.key.iter().chain(&self.prefix);
-        Selection {
+        RestoreKeyFilter {
             matched: selected
                 .map(|key| (Bytes::copy_from_slice(key.as_encoded_bytes()), false))
                 .collect(),
@@ -38,7 +38,7 @@ impl SelectionArgs {
     }
 }
 
-impl Selection {
+impl RestoreKeyFilter {
     /// Returns true if this key of the backup is selected, and marks the matching argument as found.
     pub(super) fn matches(&mut self, Name { key, .. }: &Name) -> bool {
         let compared = key.get(..self.prefix_bytes.unwrap_or(key.len()));

@@ -117,11 +117,11 @@ pub(super) struct RecordAndIndexFiles {
 }
 
 impl RecordAndIndexFiles {
-    pub(super) fn records_file(&self) -> String {
+    pub(super) fn records_file_name(&self) -> String {
         format!("{}.jsonl.gz", self.name)
     }
 
-    pub(super) fn keys_file(&self) -> String {
+    pub(super) fn index_file_name(&self) -> String {
         format!("{}.keys.gz", self.name)
     }
 }
@@ -149,7 +149,7 @@ pub fn files_of_backup(manifest: &[u8]) -> Option<Vec<String>> {
     let pairs = manifest.buckets.iter().flat_map(|part| &part.files);
     Some(
         pairs
-            .flat_map(|pair| [pair.records_file(), pair.keys_file()])
+            .flat_map(|pair| [pair.records_file_name(), pair.index_file_name()])
             .collect(),
     )
 }
@@ -175,7 +175,7 @@ fn decode_base64(text: &str) -> Bytes {
 
 /// The position of a key in a backup. Files have the same order as listings: by ring token, then by key
 /// length (only in sorted buckets), then by key and sort key.
-pub(super) type KeyPosition = ((Token, usize), Name);
+pub(super) type KeySortPosition = ((Token, usize), Name);
 
 impl Manifest {
     /// Returns the id of the client's cluster, as a manifest stores it.
@@ -211,7 +211,7 @@ impl Manifest {
     }
 
     /// Whether the directory has a finished backup.
-    pub(super) fn exists(folder: &BackupFolder) -> Result<bool, Failure> {
+    pub(super) fn finished_backup_exists(folder: &BackupFolder) -> Result<bool, Failure> {
         Ok(folder.file_size(FINISHED_MANIFEST)?.is_some())
     }
 
@@ -265,12 +265,12 @@ impl Manifest {
         let manifest: Self = serde_json::from_slice(bytes).map_err(|error| error.to_string())?;
         let names = manifest.buckets.iter().map(|part| &part.settings.name);
         let files = manifest.buckets.iter().flat_map(|part| &part.files);
-        check_names(manifest.selected_buckets.iter())?;
-        check_names(names)?;
-        check_names(files.clone().map(|pair| &pair.name))?;
+        check_names_unique_and_safe(manifest.selected_buckets.iter())?;
+        check_names_unique_and_safe(names)?;
+        check_names_unique_and_safe(files.clone().map(|pair| &pair.name))?;
         if let Some(rules) = &manifest.access {
-            check_names(rules.grants.keys())?;
-            check_names(rules.revoked_users.iter())?;
+            check_names_unique_and_safe(rules.grants.keys())?;
+            check_names_unique_and_safe(rules.revoked_users.iter())?;
         }
         let shown = [&manifest.cluster, &manifest.began]
             .into_iter()
@@ -280,7 +280,7 @@ impl Manifest {
             check_printable(text)?;
         }
         for BucketBackup { settings, .. } in &manifest.buckets {
-            check_names(settings.indexes.iter().map(|index| &index.name))?;
+            check_names_unique_and_safe(settings.indexes.iter().map(|index| &index.name))?;
             if let Some(rule) = settings.named_placement() {
                 check_printable(&format!("{} {}", rule.name, rule.counts))?;
             }
@@ -321,8 +321,8 @@ impl Manifest {
         let files: Vec<RecordAndIndexFiles> = parts.flat_map(|part| part.files).collect();
         self.save_unfinished(folder)?;
         for pair in files {
-            folder.remove(&pair.records_file())?;
-            folder.remove(&pair.keys_file())?;
+            folder.remove(&pair.records_file_name())?;
+            folder.remove(&pair.index_file_name())?;
         }
         Ok(())
     }
@@ -355,7 +355,7 @@ impl Manifest {
         )
     }
 
-    pub(super) fn key_sort_position(&self, bucket: &str, name: Name) -> KeyPosition {
+    pub(super) fn key_sort_position(&self, bucket: &str, name: Name) -> KeySortPosition {
         let (seed, is_sorted) = self.key_order_settings(bucket);
         let length = if is_sorted { name.key.len() } else { 0 };
         ((Token::for_key(seed, bucket, &name.key), length), name)
@@ -363,7 +363,7 @@ impl Manifest {
 }
 
 /// Checks that the names are unique and safe to use in file names.
-fn check_names<'a>(names: impl Iterator<Item = &'a String>) -> Result<(), String> {
+fn check_names_unique_and_safe<'a>(names: impl Iterator<Item = &'a String>) -> Result<(), String> {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
     let mut seen = BTreeSet::new();
     for name in names {

@@ -22,28 +22,29 @@ use serde_json::json;
 
 use self::{
     bucket_settings::{
-        Replication, create_bucket, raise_version_floor, safe_strong_version_floor,
+        ReplicationSettings, create_bucket, raise_version_floor, safe_strong_version_floor,
         to_bucket_options,
     },
     counts::RestoreCounts,
-    writes::RestoreWrites,
+    writes::PendingRestoreWrites,
 };
 use super::{
     access_rules::{self, AccessRestorePlan, RulesToRestore},
     key_selection::SelectionArgs,
     manifest::{BucketBackup, Manifest},
-    read::{BackupChain, BackupCorruption, ChainArgs, StoredRecord},
+    read::{BackupChain, BackupCorruption, BackupReadArgs, RecordReadResult},
     totals::BackupTotals,
 };
 use crate::cli::{
     bulk::{
-        batcher::Batchers,
-        progress::{ProgressTask, wait_for_full_disk_stall},
-        progress_counters::BulkTally,
+        batcher::BucketBatchers,
+        progress::{ProgressDisplayTask, wait_for_full_disk_stall},
+        progress_counters::ProgressCounters,
         record::{
-            RecordResult, RecordWriter, RestoreStartTime, WritePurpose, check_bucket_not_dropped,
+            RecordWriteOutcome, RecordWriter, RestoreStartTime, WritePurpose,
+            check_bucket_not_dropped,
         },
-        restore_marker::Checkpoint,
+        restore_marker::UnfinishedRestoreMarker,
         retry::Backoff,
     },
     failure::Failure,
@@ -85,13 +86,13 @@ pub(crate) struct RestoreArgs {
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
-    chain: ChainArgs,
+    chain: BackupReadArgs,
 }
 
 /// A bucket of the backup, and the bucket of this cluster into which it is restored.
 struct DestinationBucket<'a> {
     /// The replication settings to use if the restore creates the bucket.
-    replicas: Replication,
+    replicas: ReplicationSettings,
     backup: &'a BucketBackup,
     /// The bucket in this cluster, if it exists.
     bucket: Option<BucketInfo>,
@@ -125,16 +126,16 @@ impl RestoreArgs {
         Box::pin(check_restore_permission(client, retry_for)).await?;
         if !self.dry_run {
             // Apply the access rules first, so that revoked credentials can never read the restored data.
-            Box::pin(access.apply(client, retry_for)).await?;
+            Box::pin(access.apply_to_cluster(client, retry_for)).await?;
         }
         for warning in &access.warnings {
             print_note(&format!("warning: {warning}"));
         }
-        let tally = Arc::new(BulkTally::default());
+        let tally = Arc::new(ProgressCounters::default());
         let keys: u64 = dests.iter().map(|dest| dest.backup.keys).sum();
-        let progress = ProgressTask::start(tally.clone(), "keys", {
+        let progress = ProgressDisplayTask::start_display(tally.clone(), "keys", {
             let tally = tally.clone();
-            let is_whole = !self.keys.is_partial();
+            let is_whole = !self.keys.selects_only_some_keys();
             move || is_whole.then(|| (tally.done_count(), keys))
         });
         let mut totals = BackupTotals::default();
@@ -142,15 +143,22 @@ impl RestoreArgs {
         let mut ended = Ok(());
         let mut checkpoints = Vec::new();
         for dest in &dests {
-            let input = self.checkpoint_name(&chain, dest.backup);
+            let input = self.restore_marker_id(&chain, dest.backup);
             let restoring = async {
-                let writer = self.prepare_bucket(client, retry_for, start, dest).await?;
+                let writer = self
+                    .create_or_adjust_bucket(client, retry_for, start, dest)
+                    .await?;
                 let checkpoint = Arc::new(
                     match writer.as_ref().filter(|_| self.writes_whole_buckets()) {
                         Some(writer) => {
-                            Checkpoint::create_or_clear(client, &writer.bucket, Some(&input)).await
+                            UnfinishedRestoreMarker::create_or_clear(
+                                client,
+                                &writer.bucket,
+                                Some(&input),
+                            )
+                            .await
                         }
-                        None => Checkpoint::default(),
+                        None => UnfinishedRestoreMarker::default(),
                     },
                 );
                 checkpoints.push(checkpoint.clone());
@@ -180,14 +188,14 @@ impl RestoreArgs {
                 }
             }
         }
-        progress.end().await;
+        progress.stop_display().await;
         ended?;
-        Checkpoint::remove_finished_markers(checkpoints.iter().map(Arc::as_ref));
+        UnfinishedRestoreMarker::remove_finished_markers(checkpoints.iter().map(Arc::as_ref));
         self.print_summary(&totals, &rows, &access, began, out)
     }
 
     const fn writes_whole_buckets(&self) -> bool {
-        !self.dry_run && !self.keys.is_partial()
+        !self.dry_run && !self.keys.selects_only_some_keys()
     }
 
     /// Decides which grants and revocations of the backup to apply.
@@ -209,7 +217,7 @@ impl RestoreArgs {
             );
             return Ok(plan);
         };
-        let Some(current) = access_rules::fetch(client, retry_for).await? else {
+        let Some(current) = access_rules::fetch_access_rules(client, retry_for).await? else {
             return Ok(plan);
         };
         let default = client.admin().bucket(DEFAULT_BUCKET).await?;
@@ -227,7 +235,7 @@ impl RestoreArgs {
                 .grants
                 .iter()
                 .all(|(user, grant)| saved.grants.get(user) == Some(grant))
-                && Checkpoint::is_interrupted(client, &default, &input).await;
+                && UnfinishedRestoreMarker::was_restore_interrupted(client, &default, &input).await;
         // Never restore a base backup's grants automatically: they may have been removed since.
         let has_grants = source.id == manifest.id && !saved.grants.is_empty();
         let mut is_new = is_whole && !is_original && has_grants && has_no_own_grants;
@@ -250,7 +258,8 @@ impl RestoreArgs {
         };
         plan = AccessRestorePlan::new(saved, &current, scope);
         if is_new && !self.dry_run {
-            plan.checkpoint = Checkpoint::create_or_clear(client, &default, Some(&input)).await;
+            plan.checkpoint =
+                UnfinishedRestoreMarker::create_or_clear(client, &default, Some(&input)).await;
         }
         if !is_original {
             plan.warnings.push(format!(
@@ -263,7 +272,7 @@ impl RestoreArgs {
     }
 
     /// Returns the string that identifies this restore in a checkpoint: backup, bucket and options.
-    fn checkpoint_name(&self, chain: &BackupChain, part: &BucketBackup) -> String {
+    fn restore_marker_id(&self, chain: &BackupChain, part: &BucketBackup) -> String {
         format!(
             "{:?}",
             (
@@ -277,7 +286,11 @@ impl RestoreArgs {
 
     /// Waits until full disks have stalled the restore, and returns the error to report. Otherwise it
     /// never returns. `keys` is the total number of keys to restore.
-    async fn wait_for_full_disk_stall(client: &Client, tally: &BulkTally, keys: u64) -> Failure {
+    async fn wait_for_full_disk_stall(
+        client: &Client,
+        tally: &ProgressCounters,
+        keys: u64,
+    ) -> Failure {
         let advice = "repeat this command";
         let mut failure = wait_for_full_disk_stall(client, tally, advice).await;
         let done = tally.done_count();
@@ -303,7 +316,7 @@ impl RestoreArgs {
             self.bucket.is_empty() || self.bucket.contains(&part.settings.name)
         };
         let parts: Vec<&BucketBackup> = parts.iter().filter(is_selected).collect();
-        if (self.name.is_some() || self.keys.is_partial()) && parts.len() != 1 {
+        if (self.name.is_some() || self.keys.selects_only_some_keys()) && parts.len() != 1 {
             let message = format!(
                 "--as, --key and --prefix require exactly one bucket, but {} are selected; choose one \
                  with --bucket",
@@ -323,7 +336,8 @@ impl RestoreArgs {
             } else {
                 None
             };
-            let replicas = Replication::choose_replication(&part.settings, &ring, &existing);
+            let replicas =
+                ReplicationSettings::choose_replication(&part.settings, &ring, &existing);
             if let Some(bucket) = &bucket {
                 self.check_destination(client, chain, part, bucket).await?;
             } else if let Some(substitute) = &replicas.substitute_note {
@@ -371,10 +385,16 @@ impl RestoreArgs {
                  restore it under another name"
             )));
         }
-        if self.merge || self.replace || self.keys.is_partial() {
+        if self.merge || self.replace || self.keys.selects_only_some_keys() {
             return Ok(());
         }
-        if Checkpoint::is_interrupted(client, bucket, &self.checkpoint_name(chain, part)).await {
+        if UnfinishedRestoreMarker::was_restore_interrupted(
+            client,
+            bucket,
+            &self.restore_marker_id(chain, part),
+        )
+        .await
+        {
             return Ok(());
         }
         if bucket_has_keys(client, name).await? {
@@ -399,7 +419,7 @@ impl RestoreArgs {
 
     /// Creates or adjusts the bucket, and returns the writer for its records. Returns `None` in a
     /// dry run if the bucket does not exist.
-    async fn prepare_bucket(
+    async fn create_or_adjust_bucket(
         &self,
         client: &Client,
         retry_for: Option<Duration>,
@@ -411,7 +431,7 @@ impl RestoreArgs {
         let is_default = dest.name == DEFAULT_BUCKET && settings.name == DEFAULT_BUCKET;
         // A partial restore into the original bucket need not raise the version floor (the minimum for new
         // versions), because every write increases the version. This lets it run during a ring change.
-        let keeps_floor = self.keys.is_partial()
+        let keeps_floor = self.keys.selects_only_some_keys()
             && dest.bucket.as_ref().is_some_and(|bucket| {
                 cluster_instance_id(bucket).is_some()
                     && (cluster_instance_id(bucket), bucket.id)
@@ -493,7 +513,7 @@ impl RestoreArgs {
         };
         Ok(Some(Arc::new(RecordWriter {
             client: client.clone(),
-            batchers: Batchers::start(&bucket),
+            batchers: BucketBatchers::spawn_batching(&bucket),
             bucket,
             purpose,
             reads_first: false.into(),
@@ -508,44 +528,46 @@ impl RestoreArgs {
         dest: &DestinationBucket<'_>,
         writer: Option<Arc<RecordWriter>>,
         start: Option<RestoreStartTime>,
-        checkpoint: &Arc<Checkpoint>,
-        tally: &Arc<BulkTally>,
+        checkpoint: &Arc<UnfinishedRestoreMarker>,
+        tally: &Arc<ProgressCounters>,
         totals: &mut BackupTotals,
     ) -> Result<RestoreCounts, Failure> {
         let mut counts = RestoreCounts::default();
         let settings = &dest.backup.settings;
-        let mut selection = dest.keys.selection();
+        let mut selection = dest.keys.to_key_filter();
         let corruption = RefCell::new(BackupCorruption::default());
         let mut pending = writer
             .clone()
-            .map(|writer| RestoreWrites::new(writer, checkpoint, tally));
-        for ((_, key), found) in chain.records(&settings.name, &corruption) {
+            .map(|writer| PendingRestoreWrites::new(writer, checkpoint, tally));
+        for ((_, key), found) in chain.newest_records(&settings.name, &corruption) {
             if let Some(pending) = &mut pending {
-                pending.on_record_scanned(&mut counts, totals).await?;
+                pending.drive_pending_writes(&mut counts, totals).await?;
             }
             let record = match found {
                 // A record without siblings marks a key that was deleted before the backup, so there
                 // is nothing to restore.
-                StoredRecord::Intact(record) if record.siblings.is_empty() => continue,
-                StoredRecord::Intact(_) | StoredRecord::Corrupt if !selection.matches(&key) => {
+                RecordReadResult::Intact(record) if record.siblings.is_empty() => continue,
+                RecordReadResult::Intact(_) | RecordReadResult::Corrupt
+                    if !selection.matches(&key) =>
+                {
                     continue;
                 }
-                StoredRecord::Intact(record) => record,
-                StoredRecord::Corrupt => {
-                    totals.count_corrupt(&settings.name, key);
+                RecordReadResult::Intact(record) => record,
+                RecordReadResult::Corrupt => {
+                    totals.count_corrupt_key(&settings.name, key);
                     continue;
                 }
             };
             let Some(pending) = &mut pending else {
                 let outcome = if start.is_some_and(|start| record.has_expired(start.now_ms())) {
-                    Ok(RecordResult::Expired)
+                    Ok(RecordWriteOutcome::Expired)
                 } else {
-                    Ok(RecordResult::Added)
+                    Ok(RecordWriteOutcome::Added)
                 };
                 counts.count_result(Ok((record, outcome)), totals)?;
                 continue;
             };
-            pending.push(record, &mut counts, totals).await?;
+            pending.queue_record(record, &mut counts, totals).await?;
         }
         if let Some(pending) = pending {
             pending.finish(&mut counts, totals).await?;
@@ -553,14 +575,14 @@ impl RestoreArgs {
         if let Some(writer) = &writer {
             check_bucket_not_dropped(&writer.client, &writer.bucket).await?;
         }
-        totals.add_unreadable(dest.backup, |key| selection.matches(key));
+        totals.add_unreadable_keys(dest.backup, |key| selection.matches(key));
         let corruption = corruption.into_inner();
         for key in selection.unmatched_keys() {
             if corruption.unknown_keys == 0 {
                 counts.missing.push(key);
             } else {
                 // The key may be one of the corrupt records whose keys are unknown.
-                totals.count_corrupt(&settings.name, key);
+                totals.count_corrupt_key(&settings.name, key);
             }
         }
         totals.add_corruption(corruption);
@@ -616,7 +638,7 @@ impl RestoreArgs {
             }
             lines.extend(totals.corruption_report_lines());
             if exit == 0 && !self.dry_run {
-                let whole = if self.keys.is_partial() {
+                let whole = if self.keys.selects_only_some_keys() {
                     "the selection"
                 } else if self.bucket.is_empty() {
                     "the backup"
@@ -650,7 +672,7 @@ async fn check_restore_permission(
     client: &Client,
     retry_for: Option<Duration>,
 ) -> Result<(), Failure> {
-    let tally = BulkTally::default();
+    let tally = ProgressCounters::default();
     let mut backoff = Backoff::new(&tally, retry_for);
     let probe = raw::restore(client.put("", "probe", ""), Restore::default());
     while let Err(error) = raw::write(probe.clone()).await

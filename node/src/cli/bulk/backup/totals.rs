@@ -39,9 +39,9 @@ impl BackupTotals {
         self.bytes += record.size_bytes();
     }
 
-    pub(super) fn count_corrupt(&mut self, bucket: &str, key: Name) {
+    pub(super) fn count_corrupt_key(&mut self, bucket: &str, key: Name) {
         if self.corrupt.len() < LISTED_KEYS_MAX && self.name_bytes < LISTED_KEY_BYTES_MAX {
-            self.name_bytes += bucket.len() + key.bytes();
+            self.name_bytes += bucket.len() + key.byte_len();
             self.corrupt.push((bucket.to_owned(), key));
         } else {
             self.corrupt_unlisted += 1;
@@ -54,7 +54,7 @@ impl BackupTotals {
     }
 
     /// Adds the selected keys that could not be read when the backup was made.
-    pub(super) fn add_unreadable(
+    pub(super) fn add_unreadable_keys(
         &mut self,
         part: &BucketBackup,
         is_selected: impl FnMut(&Name) -> bool,
@@ -65,7 +65,7 @@ impl BackupTotals {
             .map(|key| decode_key_and_sort(key))
             .filter(is_selected)
         {
-            self.count_corrupt(&part.settings.name, key);
+            self.count_corrupt_key(&part.settings.name, key);
         }
     }
 

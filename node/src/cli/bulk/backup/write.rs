@@ -15,9 +15,10 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::{
     folder::BackupFolder,
     manifest::{
-        BucketBackup, KeyPosition, Manifest, RecordAndIndexFiles, ResumePoint, encode_key_and_sort,
+        BucketBackup, KeySortPosition, Manifest, RecordAndIndexFiles, ResumePoint,
+        encode_key_and_sort,
     },
-    read::{BackupChain, DELETED_HASH, IndexEntry},
+    read::{BackupChain, DELETION_MARKER_HASH, IndexEntry},
 };
 use crate::cli::{
     bulk::record::{BulkRecord, ValuePage},
@@ -28,7 +29,7 @@ use crate::cli::{
 const BLOCK_BYTES: usize = 64 << 10;
 /// A backup file is closed after about this many uncompressed bytes. A resumed backup then has to
 /// redo only the file that was open.
-const FILE_BYTES: usize = 16 << 20;
+const TARGET_FILE_BYTES: usize = 16 << 20;
 /// A file is also closed after this time, so that a slow backup saves its progress too.
 const FILE_AGE_MAX: Duration = Duration::from_secs(30);
 
@@ -50,7 +51,7 @@ struct IndexEntryView<'a> {
 }
 
 /// Writes the backup files of one bucket: the bucket that was added to the manifest last.
-pub(super) struct BucketWriter<'a, I: Iterator<Item = (KeyPosition, IndexEntry)>> {
+pub(super) struct BucketWriter<'a, I: Iterator<Item = (KeySortPosition, IndexEntry)>> {
     folder: &'a BackupFolder,
     file_suffix: String,
     manifest: &'a mut Manifest,
@@ -69,7 +70,7 @@ pub(super) struct BucketWriter<'a, I: Iterator<Item = (KeyPosition, IndexEntry)>
     began: Instant,
 }
 
-impl<'a, I: Iterator<Item = (KeyPosition, IndexEntry)>> BucketWriter<'a, I> {
+impl<'a, I: Iterator<Item = (KeySortPosition, IndexEntry)>> BucketWriter<'a, I> {
     pub(super) fn new(
         folder: &'a BackupFolder,
         manifest: &'a mut Manifest,
@@ -78,7 +79,7 @@ impl<'a, I: Iterator<Item = (KeyPosition, IndexEntry)>> BucketWriter<'a, I> {
     ) -> Self {
         let mut writer = Self {
             folder,
-            file_suffix: folder.unique_suffix(),
+            file_suffix: folder.unique_file_name_suffix(),
             manifest,
             base,
             base_entries: base_entries.peekable(),
@@ -115,7 +116,7 @@ impl<'a, I: Iterator<Item = (KeyPosition, IndexEntry)>> BucketWriter<'a, I> {
         &mut self.manifest.buckets[last]
     }
 
-    fn key_sort_position(&mut self, key: Name) -> KeyPosition {
+    fn key_sort_position(&mut self, key: Name) -> KeySortPosition {
         let bucket = self.current_bucket_entry().settings.name.clone();
         self.manifest.key_sort_position(&bucket, key)
     }
@@ -152,9 +153,12 @@ impl<'a, I: Iterator<Item = (KeyPosition, IndexEntry)>> BucketWriter<'a, I> {
         }
         // If an index of the base backup was unreadable, deletion markers are missing. Fail before the
         // manifest lists this file, because a resumed backup would keep it.
-        self.base.map_or(Ok(()), BackupChain::check_indexes)?;
+        self.base
+            .map_or(Ok(()), BackupChain::fail_if_index_skipped)?;
         match page.cursor {
-            Some(cursor) if self.bytes >= FILE_BYTES || self.began.elapsed() > FILE_AGE_MAX => {
+            Some(cursor)
+                if self.bytes >= TARGET_FILE_BYTES || self.began.elapsed() > FILE_AGE_MAX =>
+            {
                 self.began = Instant::now();
                 self.end_file(Some(&cursor))
             }
@@ -167,21 +171,21 @@ impl<'a, I: Iterator<Item = (KeyPosition, IndexEntry)>> BucketWriter<'a, I> {
     /// lists. Covers the keys before `position`, or all remaining keys if `position` is `None`.
     fn write_deletion_markers_up_to(
         &mut self,
-        position: Option<&KeyPosition>,
+        position: Option<&KeySortPosition>,
     ) -> Result<(), Failure> {
-        let before = |there: &KeyPosition| position.is_none_or(|position| there < position);
+        let before = |there: &KeySortPosition| position.is_none_or(|position| there < position);
         while let Some(((_, key), entry)) = self.base_entries.next_if(|(there, _)| before(there)) {
             let is_unreadable = self
                 .current_bucket_entry()
                 .unreadable
                 .contains(&encode_key_and_sort(&key));
-            if entry.hash != DELETED_HASH && !is_unreadable {
+            if entry.hash != DELETION_MARKER_HASH && !is_unreadable {
                 let record = BulkRecord {
                     key,
                     siblings: Vec::new(),
                 };
                 let line = record.to_line();
-                let hash = DELETED_HASH;
+                let hash = DELETION_MARKER_HASH;
                 let summary = None;
                 self.append_record(record.key, IndexEntry { hash, summary }, &line)?;
             }
@@ -199,8 +203,8 @@ impl<'a, I: Iterator<Item = (KeyPosition, IndexEntry)>> BucketWriter<'a, I> {
             self.end_block()?;
         }
         // Split the file: a page can cause any number of deletion markers, and readers limit the file size.
-        if self.bytes >= 4 * FILE_BYTES {
-            self.write_files()?;
+        if self.bytes >= 4 * TARGET_FILE_BYTES {
+            self.write_record_and_index_files()?;
         }
         Ok(())
     }
@@ -229,13 +233,13 @@ impl<'a, I: Iterator<Item = (KeyPosition, IndexEntry)>> BucketWriter<'a, I> {
 
     /// Closes the open file, and records that the backup can be resumed at `cursor`.
     fn end_file(&mut self, cursor: Option<&[u8]>) -> Result<(), Failure> {
-        self.write_files()?;
+        self.write_record_and_index_files()?;
         self.current_bucket_entry().resume_at =
             cursor.map(|cursor| ResumePoint::new(cursor, &self.last_key));
         self.manifest.save_unfinished(self.folder)
     }
 
-    fn write_files(&mut self) -> Result<(), Failure> {
+    fn write_record_and_index_files(&mut self) -> Result<(), Failure> {
         self.end_block()?;
         let data = std::mem::take(&mut self.data);
         let index = std::mem::take(&mut self.index);
@@ -253,8 +257,8 @@ impl<'a, I: Iterator<Item = (KeyPosition, IndexEntry)>> BucketWriter<'a, I> {
                 blake3: blake3::hash(&data).to_string(),
                 keys_blake3: blake3::hash(&keys).to_string(),
             };
-            pair.bytes = folder.write(&pair.records_file(), &data)?;
-            folder.write(&pair.keys_file(), &keys)?;
+            pair.bytes = folder.write(&pair.records_file_name(), &data)?;
+            folder.write(&pair.index_file_name(), &keys)?;
             part.files.push(pair);
         }
         Ok(())

@@ -14,7 +14,7 @@ const SAMPLE_ROWS: usize = 20;
 pub(super) fn has_enough_input(head: &[u8]) -> bool {
     match head.split(|byte| *byte == b'\n').take(3).count() - 1 {
         0 => false,
-        1 => !has_header(&[head, b"row"].concat()),
+        1 => !has_header_row(&[head, b"row"].concat()),
         _ => true,
     }
 }
@@ -61,7 +61,7 @@ pub(super) fn is_text(head: &[u8]) -> bool {
 
 /// Whether the first line seems to name the columns: all its fields are words, and one field is a
 /// common name for a key column or has numbers below it.
-pub(super) fn has_header(head: &[u8]) -> bool {
+pub(super) fn has_header_row(head: &[u8]) -> bool {
     let text = String::from_utf8_lossy(head).to_lowercase();
     let lines = text.trim_start_matches(['\u{feff}', '#', ' ']).lines();
     let lines = lines.filter(|line| !line.is_empty()).take(1 + SAMPLE_ROWS);
@@ -97,7 +97,7 @@ mod tests {
             ("anna\tmilk\nben\ttea\ncarl\t2 eggs\n", false),
             ("key\tvalue\n", false),
         ] {
-            assert_eq!(has_header(text.as_bytes()), is_header, "{text:?}");
+            assert_eq!(has_header_row(text.as_bytes()), is_header, "{text:?}");
         }
     }
 

@@ -24,7 +24,7 @@ use super::{
 use crate::cli::{
     bulk::{
         restore_marker::ImportLock,
-        write_batches::{BatchCandidate, BatchResult, BatchWriter, CHUNK_BYTES},
+        write_batches::{BatchWriter, BatchableItem, BatchedItemOutcome, CHUNK_BYTES},
     },
     failure::Failure,
 };
@@ -39,19 +39,19 @@ const LINES_PER_RECV: usize = 512;
 const CHUNK_WAIT_MAX: Duration = Duration::from_millis(500);
 
 /// Writes all lines. Fails only at an error that would affect every further line.
-pub(super) async fn write_all(
+pub(super) async fn write_all_lines(
     run: &ImportRun<'_>,
     worker: &Arc<ImportWorker>,
     mut lines: mpsc::Receiver<LineResult>,
 ) -> Result<(), Failure> {
-    let mut chunk = Chunk::read_chunk(run, &mut lines).await;
+    let mut chunk = LineChunk::read_chunk(run, &mut lines).await;
     let _lock = match (chunk.lines.first(), run.bucket.mode) {
         (Some(first), Mode::Siblings | Mode::Counter) => {
             ImportLock::acquire(run.client, &run.bucket, first.key_hash()).await?
         }
         _ => None,
     };
-    let mut dispatcher = Dispatcher {
+    let mut dispatcher = LineDispatcher {
         run,
         worker,
         workers: JoinSet::new(),
@@ -63,16 +63,16 @@ pub(super) async fn write_all(
         if let Some(end) = chunk.end {
             // Even if the input ended with a read error, write the lines before it.
             dispatcher.write_chunk(chunk.lines).await?;
-            dispatcher.finish().await?;
+            dispatcher.wait_for_workers().await?;
             return end;
         }
         chunk = if chunk.bytes > 2 * CHUNK_BYTES {
             // After a huge line, finish all writes before reading more, to bound the memory use.
             dispatcher.write_chunk(chunk.lines).await?;
             drop(dispatcher.memory.acquire_many(MEMORY_BUDGET_KIB).await);
-            Chunk::read_chunk(run, &mut lines).await
+            LineChunk::read_chunk(run, &mut lines).await
         } else {
-            let next = async { Ok(Chunk::read_chunk(run, &mut lines).await) };
+            let next = async { Ok(LineChunk::read_chunk(run, &mut lines).await) };
             tokio::try_join!(next, dispatcher.write_chunk(chunk.lines))?.0
         };
     }
@@ -80,14 +80,14 @@ pub(super) async fn write_all(
 
 /// A group of consecutive valid input lines that are dispatched together.
 #[derive(Default)]
-struct Chunk {
+struct LineChunk {
     lines: Vec<ImportLine>,
     bytes: usize,
     /// Set in the last chunk: `Ok` at the end of the input, or the read error.
     end: Option<Result<(), Failure>>,
 }
 
-impl Chunk {
+impl LineChunk {
     async fn read_chunk(run: &ImportRun<'_>, lines: &mut mpsc::Receiver<LineResult>) -> Self {
         let mut chunk = Self::default();
         let mut next = Vec::new();
@@ -120,7 +120,7 @@ impl Chunk {
     }
 }
 
-struct Dispatcher<'a> {
+struct LineDispatcher<'a> {
     run: &'a ImportRun<'a>,
     worker: &'a Arc<ImportWorker>,
     workers: JoinSet<Result<(), Failure>>,
@@ -130,7 +130,7 @@ struct Dispatcher<'a> {
     seen_keys: HashSet<u64>,
 }
 
-impl Dispatcher<'_> {
+impl LineDispatcher<'_> {
     async fn write_chunk(&mut self, lines: Vec<ImportLine>) -> Result<(), Failure> {
         // Counters cannot use write batches, because setting one takes several requests.
         let mut uses_batches = self.run.bucket.mode != Mode::Counter;
@@ -144,7 +144,7 @@ impl Dispatcher<'_> {
             .iter()
             .enumerate()
             .filter(|(position, _)| uses_batches && !repeats[*position])
-            .map(|(position, line)| BatchCandidate {
+            .map(|(position, line)| BatchableItem {
                 position,
                 key: &line.key,
                 bytes: line.size_bytes(),
@@ -155,7 +155,7 @@ impl Dispatcher<'_> {
             tally: &self.run.tally,
             keys_max: self.queues.len(),
         };
-        let put = |position: usize| self.worker.put_for_batch(&lines[position]);
+        let put = |position: usize| self.worker.build_batched_put(&lines[position]);
         let results = batch_writer
             .write(lines.len(), candidates.collect(), put)
             .await;
@@ -164,8 +164,8 @@ impl Dispatcher<'_> {
             .zip(repeats)
             .zip(results)
             .filter_map(|((line, repeats_key), result)| match result {
-                BatchResult::Written => None,
-                BatchResult::Pending(retry_id) => Some((line, repeats_key, retry_id)),
+                BatchedItemOutcome::Written => None,
+                BatchedItemOutcome::Pending(retry_id) => Some((line, repeats_key, retry_id)),
             })
             .collect();
         // Queue retries first. That preserves the order per key, because each is its key's first line.
@@ -191,7 +191,7 @@ impl Dispatcher<'_> {
             };
             if queue.send(queued).await.is_err() {
                 // The worker has stopped at a fatal error.
-                return self.finish().await;
+                return self.wait_for_workers().await;
             }
         }
         Ok(())
@@ -215,7 +215,7 @@ impl Dispatcher<'_> {
     }
 
     /// Waits until the workers have written their lines, or one has failed.
-    async fn finish(&mut self) -> Result<(), Failure> {
+    async fn wait_for_workers(&mut self) -> Result<(), Failure> {
         self.queues.fill(None);
         while let Some(ended) = self.workers.join_next().await {
             ended.map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))??;

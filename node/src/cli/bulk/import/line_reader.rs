@@ -27,9 +27,9 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::{
     detect_format,
-    numbers::{NumericOrderCheck, json_number, padded_sort_key},
-    row_checks::CheckedRows,
-    row_parser::{BYTE_ORDER_MARK, TextInput},
+    numbers::{NumericMisorderDetector, cell_to_json_number, padded_sort_key},
+    row_checks::ValidatingRowReader,
+    row_parser::{BYTE_ORDER_MARK, TextLineReader},
 };
 use crate::cli::{
     bulk::record::{BulkRecord, BulkSibling},
@@ -118,7 +118,7 @@ impl ImportLine {
             .siblings
             .iter()
             .map(|sibling| size_of::<BulkSibling>() + sibling.size_bytes());
-        self.key.bytes() + self.value.len() + siblings.sum::<usize>()
+        self.key.byte_len() + self.value.len() + siblings.sum::<usize>()
     }
 
     /// Returns the line's approximate memory use, in KiB.
@@ -165,7 +165,7 @@ pub(super) struct LineSender {
     /// The bytes that were sent since the queue was last seen empty.
     bytes: usize,
     warnings: BTreeSet<&'static str>,
-    sort_order: NumericOrderCheck,
+    sort_order: NumericMisorderDetector,
 }
 
 impl LineSender {
@@ -175,7 +175,7 @@ impl LineSender {
             queue,
             bytes: 0,
             warnings: BTreeSet::new(),
-            sort_order: NumericOrderCheck::default(),
+            sort_order: NumericMisorderDetector::default(),
         };
         (sender, lines)
     }
@@ -189,7 +189,7 @@ impl LineSender {
         };
         let _ = self.queue.blocking_send(line);
         if self.bytes >= QUEUE_BYTES {
-            while self.queue.capacity() < QUEUE_LINES && self.is_open() {
+            while self.queue.capacity() < QUEUE_LINES && self.is_receiver_alive() {
                 std::thread::sleep(Duration::from_millis(1));
             }
             self.bytes = 0;
@@ -206,7 +206,7 @@ impl LineSender {
     }
 
     /// False once the import has stopped.
-    pub(super) fn is_open(&self) -> bool {
+    pub(super) fn is_receiver_alive(&self) -> bool {
         !self.queue.is_closed()
     }
 }
@@ -256,7 +256,7 @@ impl LineReader {
         } else {
             b'\n'
         };
-        let text = TextInput {
+        let text = TextLineReader {
             input,
             newline,
             bytes_max: self.bytes_max,
@@ -271,10 +271,10 @@ impl LineReader {
 
     fn parse_and_queue_lines(
         &self,
-        mut text: TextInput,
+        mut text: TextLineReader,
         sender: &mut LineSender,
     ) -> Result<(), Failure> {
-        while sender.is_open()
+        while sender.is_receiver_alive()
             && let Some(mut line) = text.next_line()?
         {
             let is_too_long = line.len() > self.bytes_max;
@@ -296,7 +296,7 @@ impl LineReader {
     /// Reads csv, or tsv with named columns.
     fn parse_and_queue_rows(
         &self,
-        mut text: TextInput,
+        mut text: TextLineReader,
         sender: &mut LineSender,
     ) -> Result<(), Failure> {
         let separator = if self.format == LineFormat::Csv {
@@ -319,15 +319,15 @@ impl LineReader {
         let numbers = self.number_columns.iter().map(|name| column(name));
         let numbers = numbers.collect::<Result<Vec<_>, _>>()?;
         let newline = text.newline;
-        let mut rows = CheckedRows::new(text, separator, names.len());
-        while sender.is_open()
+        let mut rows = ValidatingRowReader::new(text, separator, names.len());
+        while sender.is_receiver_alive()
             && let Some(row) = rows.next_checked_row()?
         {
             if let Some(warning) = rows.suspicious_row_warning(&row) {
                 sender.warn_once(row.line_number, warning);
             }
             let parsed = row.fields.and_then(|fields| {
-                check_row(&names, &fields, row.text.ends_with(&[newline]))?;
+                check_row_against_header(&names, &fields, row.text.ends_with(&[newline]))?;
                 let name = row_key(&names, &fields, key, sort)?;
                 let value = row_to_json(&names, &fields, &numbers)?;
                 Ok(ImportLine::from_value(row.line_number, name, value))
@@ -371,7 +371,7 @@ impl LineReader {
                 Name::new(extract_json_field(field, &line)?, sort.unwrap_or_default())
             }
             (LineFormat::Jsonl, None) => {
-                let record = parse_exported(&line)?;
+                let record = parse_export_line(&line)?;
                 return Ok(ImportLine::from_record(number, record));
             }
             (LineFormat::Tsv | LineFormat::Csv, _) => {
@@ -395,15 +395,15 @@ impl LineReader {
 pub(super) fn decompress_if_gzip(
     input: Box<dyn BufRead + Send>,
 ) -> io::Result<Box<dyn BufRead + Send>> {
-    let mut input = read_ahead(input, |head| head.len() >= 2)?;
+    let mut input = buffer_input_start(input, |head| head.len() >= 2)?;
     if input.fill_buf()?.starts_with(b"\x1f\x8b") {
         input = Box::new(BufReader::new(MultiGzDecoder::new(input)));
     }
-    read_ahead(input, detect_format::has_enough_input)
+    buffer_input_start(input, detect_format::has_enough_input)
 }
 
 /// Joins the first reads of the input into one buffer, because a pipe may deliver a few bytes at a time.
-fn read_ahead(
+fn buffer_input_start(
     mut input: Box<dyn BufRead + Send>,
     is_enough: fn(&[u8]) -> bool,
 ) -> io::Result<Box<dyn BufRead + Send>> {
@@ -420,7 +420,7 @@ fn read_ahead(
 }
 
 /// Parses a line of an export. The error suggests `--key` only if the line is not in the export format.
-fn parse_exported(line: &[u8]) -> Result<BulkRecord, String> {
+fn parse_export_line(line: &[u8]) -> Result<BulkRecord, String> {
     BulkRecord::parse(line).map_err(|error| {
         let has = |pointer: &str| matches!(json_pointer::extract_field(line, pointer), Ok(Some(_)));
         if has("/siblings") && (has("/key") || has("/key_base64")) {
@@ -488,7 +488,11 @@ fn column_index(names: &[String], field: &str) -> Result<usize, Failure> {
 }
 
 /// Checks a row against the header. `is_terminated` says whether the row ends with a line break.
-fn check_row(names: &[String], row: &[String], is_terminated: bool) -> Result<(), String> {
+fn check_row_against_header(
+    names: &[String],
+    row: &[String],
+    is_terminated: bool,
+) -> Result<(), String> {
     let (found, expected) = (row.len(), names.len());
     let unmarked = row.iter().map(|field| field.trim_start_matches('\u{feff}'));
     if found > expected {
@@ -529,7 +533,7 @@ fn row_to_json(names: &[String], row: &[String], numbers: &[usize]) -> Result<By
     for (at, name) in names.iter().enumerate() {
         let cell = row.get(at).map_or("", String::as_str);
         let value = if numbers.contains(&at) {
-            json_number(cell.trim()).ok_or_else(|| {
+            cell_to_json_number(cell.trim()).ok_or_else(|| {
                 format!("column {name:?} contains {cell:?}, which is not a number")
             })?
         } else {
@@ -603,7 +607,7 @@ mod tests {
 
     #[test]
     fn key_option_is_suggested_only_for_non_export_json() {
-        let error = |line: &str| parse_exported(line.as_bytes()).unwrap_err();
+        let error = |line: &str| parse_export_line(line.as_bytes()).unwrap_err();
         assert_eq!(error(r#"{"key":"","siblings":[]}"#), "the key is empty");
         let bad_type = r#"{"key":"k","siblings":[{"value":"v","content_type":"a\nb"}]}"#;
         assert!(!error(bad_type).contains("--key"));
@@ -655,10 +659,10 @@ mod tests {
             ("1E-3", "1E-3"),
             ("", "null"),
         ] {
-            assert_eq!(json_number(cell).unwrap(), json);
+            assert_eq!(cell_to_json_number(cell).unwrap(), json);
         }
         for cell in ["NaN", "-inf", "1,5", "-", ".", "e5", "0-1", "0x10"] {
-            assert_eq!(json_number(cell), None, "{cell}");
+            assert_eq!(cell_to_json_number(cell), None, "{cell}");
         }
     }
 
@@ -726,7 +730,7 @@ mod tests {
     #[test]
     fn format_is_detected_for_slow_pipe_and_gz_name() {
         let pipe = BufReader::with_capacity(1, &b"id\tcity\n7\tOslo\n"[..]);
-        assert!(detect_format::has_header(
+        assert!(detect_format::has_header_row(
             decompress_if_gzip(Box::new(pipe))
                 .unwrap()
                 .fill_buf()

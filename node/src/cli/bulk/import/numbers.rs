@@ -4,7 +4,7 @@ use quorate_core::storage::secondary_index;
 use quorate_wire::TermKind;
 
 /// Converts a cell to a JSON number without rounding. Normalises `+5`, `05` and `.5`, which JSON forbids.
-pub(super) fn json_number(cell: &str) -> Option<String> {
+pub(super) fn cell_to_json_number(cell: &str) -> Option<String> {
     if cell.is_empty() {
         return Some("null".to_owned());
     }
@@ -21,7 +21,7 @@ pub(super) fn json_number(cell: &str) -> Option<String> {
 /// Pads a number to `width` digits before the decimal point. Returns `None` if it is too wide, has an
 /// exponent, or is not a number.
 pub(super) fn padded_sort_key(text: &[u8], width: usize) -> Option<String> {
-    let json = json_number(str::from_utf8(text).ok()?.trim())?;
+    let json = cell_to_json_number(str::from_utf8(text).ok()?.trim())?;
     let magnitude = json.trim_start_matches('-');
     let (whole, fraction) = magnitude.split_once('.').unwrap_or((magnitude, ""));
     if whole.len() > width || json.contains(char::is_alphabetic) {
@@ -48,12 +48,12 @@ pub(super) fn padded_sort_key(text: &[u8], width: usize) -> Option<String> {
 
 /// Detects numeric sort keys whose bytewise order may differ from their numeric order.
 #[derive(Default)]
-pub(super) struct NumericOrderCheck {
+pub(super) struct NumericMisorderDetector {
     /// The number of digits before the point of the first number.
     width: Option<usize>,
 }
 
-impl NumericOrderCheck {
+impl NumericMisorderDetector {
     /// Returns whether `sort` is a number that may be out of order with the earlier ones.
     pub(super) fn may_sort_out_of_order(&mut self, sort: &[u8]) -> bool {
         let text = str::from_utf8(sort).unwrap_or_default().trim();

@@ -9,19 +9,19 @@ use std::{
 };
 
 use quorate_redis::rdb::{
-    ImportTarget, SnapshotEntry, SnapshotError, SnapshotReader, SnapshotRecord,
+    RdbErrorAtOffset, RdbImportSettings, SnapshotEntry, SnapshotReader, SnapshotRecord,
 };
 use quorate_wire::{BucketInfo, ErrorCode, Mode};
 use tokio::sync::{mpsc, oneshot};
 
 use super::{
     line_reader::{ImportLine, LineResult, LineSender, decompress_if_gzip},
-    skipped_entries::{Omission, SkippedEntries},
+    skipped_entries::{EntrySkipReason, SkippedEntries},
 };
 use crate::cli::{
     bulk::{
-        progress::ProgressTask,
-        progress_counters::BulkTally,
+        progress::ProgressDisplayTask,
+        progress_counters::ProgressCounters,
         record::{BulkRecord, BulkSibling, RestoreStartTime},
     },
     failure::Failure,
@@ -60,11 +60,11 @@ impl SnapshotFile {
     }
 
     /// Returns the position of the current pass and the file size, in bytes.
-    pub(super) fn progress(&self) -> Option<(u64, u64)> {
+    pub(super) fn position_and_file_size(&self) -> Option<(u64, u64)> {
         Some(((&*self.file).stream_position().ok()?, self.size))
     }
 
-    fn reader(&self) -> Result<SnapshotReader<Box<dyn BufRead + Send>>, Failure> {
+    fn reader_from_start(&self) -> Result<SnapshotReader<Box<dyn BufRead + Send>>, Failure> {
         (&*self.file).rewind()?;
         let input = BufReader::with_capacity(1 << 16, self.file.clone());
         SnapshotReader::new(decompress_if_gzip(Box::new(input))?).map_err(unreadable_error)
@@ -72,20 +72,22 @@ impl SnapshotFile {
 
     /// Reads the whole snapshot, and fails if it is corrupt.
     pub(super) async fn check_integrity(&self) -> Result<(), Failure> {
-        let tally = Arc::new(BulkTally::default());
+        let tally = Arc::new(ProgressCounters::default());
         let watched = self.clone();
         let file = self.clone();
         let progress =
-            ProgressTask::start(tally.clone(), "keys checked", move || watched.progress());
+            ProgressDisplayTask::start_display(tally.clone(), "keys checked", move || {
+                watched.position_and_file_size()
+            });
         let checked = run_on_new_thread(move || {
-            let mut reader = file.reader()?;
+            let mut reader = file.reader_from_start()?;
             while reader.next_entry().map_err(unreadable_error)?.is_some() {
                 tally.add_done(1);
             }
             Ok::<_, Failure>(reader)
         });
         let checked = checked.await;
-        progress.end().await;
+        progress.stop_display().await;
         let reader = checked?.map_err(|failure| Failure {
             message: format!("{failure}; nothing was imported"),
             advice: Some("fetch a new snapshot: redis-cli --rdb dump.rdb".to_owned()),
@@ -104,7 +106,7 @@ impl SnapshotFile {
     }
 
     /// Starts reading one database. Returns a channel of lines, and a future for the skipped entries.
-    pub(super) fn read(
+    pub(super) fn start_reading_database(
         self,
         database: u16,
         bucket: &BucketInfo,
@@ -118,7 +120,7 @@ impl SnapshotFile {
         // A document keeps its fields in one record, even in a sorted bucket.
         let is_sorted = bucket.sorted && !is_document;
         let value_bytes_max = bucket.value_bytes_max as usize;
-        let target = move || ImportTarget {
+        let target = move || RdbImportSettings {
             database,
             is_sorted,
             is_document,
@@ -126,7 +128,7 @@ impl SnapshotFile {
             now_ms: start.now_ms(),
         };
         let skipped = run_on_new_thread(move || {
-            self.send_lines(target, &mut sender)
+            self.queue_keys_as_import_lines(target, &mut sender)
                 .unwrap_or_else(|failure| {
                     sender.send(Err(failure));
                     SkippedEntries::default()
@@ -135,27 +137,27 @@ impl SnapshotFile {
         (lines, skipped)
     }
 
-    fn send_lines(
+    fn queue_keys_as_import_lines(
         &self,
-        target: impl Fn() -> ImportTarget,
+        target: impl Fn() -> RdbImportSettings,
         sender: &mut LineSender,
     ) -> Result<SkippedEntries, Failure> {
-        let mut reader = self.reader()?;
+        let mut reader = self.reader_from_start()?;
         let mut skipped = SkippedEntries::default();
         let mut number = 0;
-        while sender.is_open()
+        while sender.is_receiver_alive()
             && let Some(entry) = reader.next_entry().map_err(unreadable_error)?
         {
             match entry {
-                SnapshotEntry::Functions(name) => skipped.add(Omission::Functions, &name),
-                SnapshotEntry::ModuleData(name) => skipped.add(Omission::ModuleData, &name),
+                SnapshotEntry::Functions(name) => skipped.add(EntrySkipReason::Functions, &name),
+                SnapshotEntry::ModuleData(name) => skipped.add(EntrySkipReason::ModuleData, &name),
                 SnapshotEntry::Key(key) => {
-                    let converted = target().convert_key(&mut reader, &key, |record| {
+                    let converted = target().key_to_records(&mut reader, &key, |record| {
                         number += 1;
                         sender.send(Ok(Ok(to_import_line(number, record))));
                     });
                     if let Some(reason) = converted.map_err(unreadable_error)? {
-                        skipped.add(Omission::Key(reason), &key.name);
+                        skipped.add(EntrySkipReason::Key(reason), &key.name);
                     }
                 }
             }
@@ -176,7 +178,7 @@ fn to_import_line(number: u64, record: SnapshotRecord) -> ImportLine {
     ImportLine::from_record(number, record)
 }
 
-fn unreadable_error(error: SnapshotError) -> Failure {
+fn unreadable_error(error: RdbErrorAtOffset) -> Failure {
     Failure::usage(format!("the Redis snapshot cannot be read: {error}"))
 }
 

@@ -12,18 +12,18 @@ use tokio::time::{sleep, timeout};
 
 use super::{ImportArgs, ImportReport, open_input};
 use crate::cli::{
-    bulk::{progress_counters::BulkTally, retry::Backoff},
+    bulk::{progress_counters::ProgressCounters, retry::Backoff},
     failure::Failure,
     terminal::{
         output::{Out, print_note},
         quoting::program_path,
-        signals::{Signals, exit_code},
+        signals::{Signals, exit_code_for_signal},
     },
 };
 
 /// The bulk load's lease: how long the bucket keeps rejecting writes if this command is killed.
 const LEASE_MINUTES: u64 = 15;
-const RENEW_EVERY: Duration = Duration::from_mins(3);
+const LEASE_RENEW_INTERVAL: Duration = Duration::from_mins(3);
 /// How long an interrupted command waits for the response to its `begin_load` request.
 const BEGIN_RESPONSE_WAIT: Duration = Duration::from_secs(10);
 
@@ -35,7 +35,7 @@ impl ImportArgs {
         retry_for: Option<Duration>,
         out: &mut Out,
     ) -> Result<u8, Failure> {
-        let run = SwapRun {
+        let run = BucketReplacingImport {
             args: self,
             client,
             retry_for,
@@ -45,13 +45,13 @@ impl ImportArgs {
 }
 
 /// An import that replaces all data of its bucket.
-struct SwapRun<'a> {
+struct BucketReplacingImport<'a> {
     args: &'a ImportArgs,
     client: &'a Client,
     retry_for: Option<Duration>,
 }
 
-impl SwapRun<'_> {
+impl BucketReplacingImport<'_> {
     /// Imports the file, and swaps generations if every line was acknowledged. Returns the exit code.
     async fn run(&self, out: &mut Out) -> Result<u8, Failure> {
         let bucket = &self.args.bucket;
@@ -71,8 +71,9 @@ impl SwapRun<'_> {
         let lease = Duration::from_mins(LEASE_MINUTES);
         // Catch signals in order to cancel the bulk load, which would otherwise keep blocking writes.
         let mut signals = Signals::install_handlers()?;
-        let mut signalled = pin!(signals.next());
-        let mut begun = pin!(self.retry(|| admin.begin_load(bucket, &source, lease)));
+        let mut signalled = pin!(signals.wait_for_signal());
+        let mut begun =
+            pin!(self.retry_transient_errors(|| admin.begin_load(bucket, &source, lease)));
         let bulk_load = tokio::select! {
             biased;
             bulk_load = &mut begun => bulk_load?,
@@ -95,12 +96,12 @@ impl SwapRun<'_> {
                 report.json["swapped"] = json!(swapped.is_some());
                 match swapped {
                     Some(info) => report_old_generations(&mut report, &info),
-                    None => report.text.push(self.cancel(&bulk_load).await.0),
+                    None => report.text.push(self.cancel_bulk_load(&bulk_load).await.0),
                 }
                 report.print(out)
             }
             Err(mut failure) => {
-                let (outcome, cause) = self.cancel(&bulk_load).await;
+                let (outcome, cause) = self.cancel_bulk_load(&bulk_load).await;
                 failure.cause = cause.or(failure.cause);
                 failure.message = format!("{failure}; {outcome}");
                 Err(failure)
@@ -111,7 +112,7 @@ impl SwapRun<'_> {
     /// Cancels the bulk load after a signal, and returns the exit code.
     async fn cancel_on_signal(&self, bulk_load: Option<&BulkLoad>, signal: i32) -> u8 {
         let outcome = match bulk_load {
-            Some(bulk_load) => self.cancel(bulk_load).await.0,
+            Some(bulk_load) => self.cancel_bulk_load(bulk_load).await.0,
             None => {
                 "nothing was swapped; run `bucket show` to check whether a bulk load is still in \
                  progress"
@@ -119,7 +120,7 @@ impl SwapRun<'_> {
             }
         };
         print_note(&format!("interrupted; {outcome}"));
-        exit_code(signal)
+        exit_code_for_signal(signal)
     }
 
     /// Returns the report of the import, and the bucket if it was swapped.
@@ -128,10 +129,12 @@ impl SwapRun<'_> {
         bulk_load: &BulkLoad,
     ) -> Result<(ImportReport, Option<BucketInfo>), Failure> {
         let admin = self.client.admin();
-        let hidden = self.retry(|| admin.bucket(&bulk_load.contents)).await?;
+        let hidden = self
+            .retry_transient_errors(|| admin.bucket(&bulk_load.contents))
+            .await?;
         let report = self
             .args
-            .import_into(
+            .import_into_bucket(
                 hidden,
                 &raw::with_bulk_load_guard(self.client, bulk_load),
                 self.retry_for,
@@ -147,7 +150,7 @@ impl SwapRun<'_> {
             ));
         }
         let swapped = self
-            .retry(|| admin.swap(&self.args.bucket, bulk_load))
+            .retry_transient_errors(|| admin.swap(&self.args.bucket, bulk_load))
             .await?;
         Ok((report, Some(swapped)))
     }
@@ -156,7 +159,7 @@ impl SwapRun<'_> {
     async fn renew_lease(&self, bulk_load: &BulkLoad) -> Failure {
         let admin = self.client.admin();
         loop {
-            sleep(RENEW_EVERY).await;
+            sleep(LEASE_RENEW_INTERVAL).await;
             // Confirm that another bulk load exists, because a renewal also fails just after our own swap.
             if let Err(error) = admin.renew_load(&self.args.bucket, bulk_load).await
                 && error.code() == ErrorCode::Conflict
@@ -171,11 +174,11 @@ impl SwapRun<'_> {
     }
 
     /// Retries a request after transient errors, and prints the first error.
-    async fn retry<T, F>(&self, request: impl Fn() -> F) -> Result<T, Failure>
+    async fn retry_transient_errors<T, F>(&self, request: impl Fn() -> F) -> Result<T, Failure>
     where
         F: Future<Output = quorate_client::Result<T>>,
     {
-        let tally = BulkTally::default();
+        let tally = ProgressCounters::default();
         let mut backoff = Backoff::new(&tally, self.retry_for);
         loop {
             let failure = match request().await {
@@ -195,7 +198,7 @@ impl SwapRun<'_> {
 
     /// Cancels the bulk load, so that the bucket accepts writes again. Returns a description of the resulting
     /// state, and [`Cause::BulkLoad`] if the bulk load is still open.
-    async fn cancel(&self, bulk_load: &BulkLoad) -> (String, Option<Cause>) {
+    async fn cancel_bulk_load(&self, bulk_load: &BulkLoad) -> (String, Option<Cause>) {
         let bucket = &self.args.bucket;
         let admin = self.client.admin();
         let program = program_path();

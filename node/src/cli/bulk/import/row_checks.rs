@@ -2,21 +2,21 @@
 
 use std::{collections::VecDeque, io};
 
-use super::row_parser::{TableRow, TextInput};
+use super::row_parser::{TableRow, TextLineReader};
 
 /// The maximum number of lines that are recognised as fragments of one row.
 const ROW_FRAGMENTS_MAX: usize = 16;
 
 /// Reads and checks the rows after the header. Looks ahead after a short row, which may be a fragment.
-pub(super) struct CheckedRows {
-    text: TextInput,
+pub(super) struct ValidatingRowReader {
+    text: TextLineReader,
     separator: u8,
     columns: usize,
     lookahead: VecDeque<TableRow>,
 }
 
-impl CheckedRows {
-    pub(super) const fn new(text: TextInput, separator: u8, columns: usize) -> Self {
+impl ValidatingRowReader {
+    pub(super) const fn new(text: TextLineReader, separator: u8, columns: usize) -> Self {
         Self {
             text,
             separator,

@@ -9,7 +9,7 @@ use std::io::{self, BufRead, Read as _};
 pub(super) const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
 /// Text that is read line by line.
-pub(super) struct TextInput {
+pub(super) struct TextLineReader {
     pub(super) input: Box<dyn BufRead + Send>,
     /// The byte that ends a line.
     pub(super) newline: u8,
@@ -31,7 +31,7 @@ pub(super) struct TableRow {
 
 /// Where the parser is within a field.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum FieldState {
+enum FieldParseState {
     Start,
     Unquoted,
     Quoted,
@@ -39,7 +39,7 @@ enum FieldState {
     Closed,
 }
 
-impl TextInput {
+impl TextLineReader {
     /// Returns the next line with its line break. A line that is too long is cut after `bytes_max + 1` bytes.
     pub(super) fn next_line(&mut self) -> io::Result<Option<Vec<u8>>> {
         let mut line = Vec::new();
@@ -71,14 +71,14 @@ impl TextInput {
         let number = self.line_number;
         let mut fields = Vec::new();
         let mut field = Vec::new();
-        let mut state = FieldState::Start;
+        let mut state = FieldParseState::Start;
         let mut at = 0;
         let mut end = without_line_break(&text).len();
         let mut problem = loop {
             if at >= end {
                 if text.len() > self.bytes_max {
                     break Some(format!("the row is longer than {} bytes", self.bytes_max));
-                } else if state != FieldState::Quoted {
+                } else if state != FieldParseState::Quoted {
                     break None;
                 }
                 let Some(line) = self.next_line()? else {
@@ -92,7 +92,7 @@ impl TextInput {
                 Ok(next) => state = next,
                 Err(problem) => break Some(format!("line {} has {problem}", self.line_number)),
             }
-            if state == FieldState::Start {
+            if state == FieldParseState::Start {
                 fields.push(std::mem::take(&mut field));
             }
             at += 1;
@@ -100,7 +100,7 @@ impl TextInput {
         fields.push(field);
         if let Some(problem) = &mut problem
             && (self.line_number > number
-                || matches!(state, FieldState::Quoted | FieldState::Closed)
+                || matches!(state, FieldParseState::Quoted | FieldParseState::Closed)
                 || separator == b',' && (text.len() > self.bytes_max || may_end_in_quotes(&text)))
         {
             problem
@@ -117,7 +117,7 @@ impl TextInput {
     }
 }
 
-impl FieldState {
+impl FieldParseState {
     /// Returns the state after `byte`, and appends the byte to `field` if it is data.
     fn consume_byte(
         self,
@@ -147,15 +147,16 @@ impl FieldState {
 fn may_end_in_quotes(line: &[u8]) -> bool {
     let end = line
         .iter()
-        .fold(FieldState::Start, |state, byte| match (state, byte) {
-            (FieldState::Quoted, b'"') => FieldState::Closed,
-            (FieldState::Quoted, _) | (FieldState::Start | FieldState::Closed, b'"') => {
-                FieldState::Quoted
+        .fold(FieldParseState::Start, |state, byte| match (state, byte) {
+            (FieldParseState::Quoted, b'"') => FieldParseState::Closed,
+            (FieldParseState::Quoted, _)
+            | (FieldParseState::Start | FieldParseState::Closed, b'"') => FieldParseState::Quoted,
+            (FieldParseState::Start, b' ' | b'\t') | (_, b',' | b'\r' | b'\n') => {
+                FieldParseState::Start
             }
-            (FieldState::Start, b' ' | b'\t') | (_, b',' | b'\r' | b'\n') => FieldState::Start,
-            _ => FieldState::Unquoted,
+            _ => FieldParseState::Unquoted,
         });
-    end == FieldState::Quoted
+    end == FieldParseState::Quoted
 }
 
 fn without_line_break(mut line: &[u8]) -> &[u8] {

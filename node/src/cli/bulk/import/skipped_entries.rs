@@ -6,7 +6,7 @@ use quorate_redis::rdb::SkipReason;
 use quorate_wire::{
     BucketInfo, Mode,
     frame::VALUE_BYTES_MAX,
-    record_name::{KEY_BYTES_MAX, SORT_BYTES_MAX},
+    record_name::{KEY_BYTES_MAX, SORT_KEY_BYTES_MAX},
 };
 use serde_json::{Value, json};
 
@@ -19,15 +19,15 @@ const EXAMPLE_BYTES_MAX: usize = 100;
 
 /// Why a part of a snapshot was left out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Omission {
+pub(super) enum EntrySkipReason {
     Key(SkipReason),
     Functions,
     ModuleData,
 }
 
-impl Omission {
+impl EntrySkipReason {
     /// Returns the reason's code for JSON output, and its human-readable description.
-    fn describe(self, bucket: &BucketInfo) -> (&'static str, String) {
+    fn code_and_description(self, bucket: &BucketInfo) -> (&'static str, String) {
         let (reason, text) = match self {
             Self::Key(SkipReason::Stream) => ("stream", "streams"),
             Self::Key(SkipReason::Array) => ("array", "arrays"),
@@ -71,7 +71,7 @@ fn too_large_description(bucket: &BucketInfo) -> String {
         text += " (raise the limit with `quorate bucket set --value-bytes-max 4MiB`)";
     }
     if bucket.sorted && bucket.mode != Mode::Document {
-        let max = SORT_BYTES_MAX - 1;
+        let max = SORT_KEY_BYTES_MAX - 1;
         text = format!(
             "{text}, or members of more than {max} bytes; the other members of these keys were \
              imported"
@@ -82,16 +82,16 @@ fn too_large_description(bucket: &BucketInfo) -> String {
 
 /// For each reason, the number of skipped entries and a few example names.
 #[derive(Debug, Default)]
-pub(super) struct SkippedEntries(BTreeMap<Omission, OmissionCount>);
+pub(super) struct SkippedEntries(BTreeMap<EntrySkipReason, SkipCountAndExamples>);
 
 #[derive(Debug, Default)]
-struct OmissionCount {
+struct SkipCountAndExamples {
     count: u64,
     examples: Vec<Vec<u8>>,
 }
 
 impl SkippedEntries {
-    pub(super) fn add(&mut self, omission: Omission, name: &[u8]) {
+    pub(super) fn add(&mut self, omission: EntrySkipReason, name: &[u8]) {
         let row = self.0.entry(omission).or_default();
         row.count += 1;
         if row.examples.len() < EXAMPLES_MAX {
@@ -105,7 +105,7 @@ impl SkippedEntries {
     /// Counts keys that expired after they were read, but before they were written.
     pub(super) fn add_expired(&mut self, count: u64) {
         if count > 0 {
-            let expired = Omission::Key(SkipReason::Expired);
+            let expired = EntrySkipReason::Key(SkipReason::Expired);
             self.0.entry(expired).or_default().count += count;
         }
     }
@@ -113,21 +113,21 @@ impl SkippedEntries {
     /// Whether any unexpired key of the selected database was skipped, in whole or in part.
     pub(super) fn skipped_any_live_key(&self) -> bool {
         self.0.keys().any(|omission| match omission {
-            Omission::Key(reason) => {
+            EntrySkipReason::Key(reason) => {
                 !matches!(reason, SkipReason::Expired | SkipReason::OtherDatabase(_))
             }
-            Omission::Functions | Omission::ModuleData => false,
+            EntrySkipReason::Functions | EntrySkipReason::ModuleData => false,
         })
     }
 
     pub(super) fn to_json(&self, bucket: &BucketInfo) -> Value {
         let rows = self.0.iter().map(|(omission, row)| {
-            let (reason, message) = omission.describe(bucket);
+            let (reason, message) = omission.code_and_description(bucket);
             let examples: Vec<String> = row.examples.iter().map(|name| show_key(name)).collect();
             let mut json = json!({
                 "reason": reason, "count": row.count, "message": message, "examples": examples,
             });
-            if let Omission::Key(SkipReason::OtherDatabase(number)) = omission {
+            if let EntrySkipReason::Key(SkipReason::OtherDatabase(number)) = omission {
                 json["database"] = json!(number);
             }
             json
@@ -141,7 +141,7 @@ impl SkippedEntries {
             if row.count > names.len() as u64 {
                 names.push("...".to_owned());
             }
-            let (_, what) = omission.describe(bucket);
+            let (_, what) = omission.code_and_description(bucket);
             format!("{:>8}  {what}: {}", row.count, names.join(" "))
         });
         let heading = (!self.0.is_empty()).then(|| "left out:".to_owned());

@@ -19,9 +19,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use super::{counter_value::extract_count, line_reader::ImportLine};
 use crate::cli::{
     bulk::{
-        batcher::Batchers,
-        progress_counters::BulkTally,
-        record::{BulkRecord, CounterExpiry, RecordResult, RecordWriter, WritePurpose},
+        batcher::BucketBatchers,
+        progress_counters::ProgressCounters,
+        record::{BulkRecord, CounterExpiry, RecordWriteOutcome, RecordWriter, WritePurpose},
         retry::Backoff,
     },
     failure::Failure,
@@ -56,7 +56,7 @@ enum WriteIfAbsentResult {
 
 /// The kind of input that an import's lines come from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum LineSource {
+pub(super) enum ImportInputKind {
     /// Each line is a value.
     Values,
     /// Each line is a key with all its siblings.
@@ -67,7 +67,7 @@ pub(super) enum LineSource {
 
 /// The state that all workers of an import share.
 pub(super) struct ImportWorker {
-    source: LineSource,
+    source: ImportInputKind,
     client: Client,
     bucket: String,
     mode: Mode,
@@ -80,8 +80,8 @@ pub(super) struct ImportWorker {
     /// The fields or columns that contain the key and the sort key.
     key_fields: Vec<String>,
     retry_for: Option<Duration>,
-    tally: Arc<BulkTally>,
-    batchers: Batchers,
+    tally: Arc<ProgressCounters>,
+    batchers: BucketBatchers,
     postponed_memory: Semaphore,
 }
 
@@ -89,18 +89,18 @@ impl ImportWorker {
     pub(super) fn new(
         client: Client,
         bucket: &BucketInfo,
-        source: LineSource,
+        source: ImportInputKind,
         key_fields: Vec<String>,
         retry_for: Option<Duration>,
-        tally: Arc<BulkTally>,
+        tally: Arc<ProgressCounters>,
     ) -> Self {
-        let batchers = Batchers::start(bucket);
-        let writes_records = source != LineSource::Values || bucket.mode == Mode::Counter;
+        let batchers = BucketBatchers::spawn_batching(bucket);
+        let writes_records = source != ImportInputKind::Values || bucket.mode == Mode::Counter;
         let writer = writes_records.then(|| RecordWriter {
             client: client.clone(),
             batchers: batchers.clone(),
             bucket: bucket.clone(),
-            purpose: if source == LineSource::Export {
+            purpose: if source == ImportInputKind::Export {
                 WritePurpose::ImportExport
             } else {
                 WritePurpose::Import
@@ -144,7 +144,7 @@ impl ImportWorker {
         }) = jobs.recv().await
         {
             if let Some((superseded, _)) = postponed.remove(&line.key) {
-                self.record_result(&superseded, Ok(()))?;
+                self.count_line_result(&superseded, Ok(()))?;
             }
             let written = self.write_line(&line, repeats_key, retry_id).await;
             if matches!(written, Ok(WriteIfAbsentResult::Superseded))
@@ -167,11 +167,11 @@ impl ImportWorker {
             if replaces && result.is_ok() {
                 self.tally.add_replaced();
             }
-            self.record_result(&line, result)?;
+            self.count_line_result(&line, result)?;
         }
         while let Some((_, (line, _))) = postponed.pop_first() {
             let result = self.replace_all_versions(&line).await;
-            self.record_result(&line, result)?;
+            self.count_line_result(&line, result)?;
         }
         Ok(())
     }
@@ -182,9 +182,9 @@ impl ImportWorker {
     }
 
     /// Returns a line's put for a write batch. It is the same as a worker's first attempt would be.
-    pub(super) fn put_for_batch(&self, line: &ImportLine) -> Option<(Put, OpId)> {
+    pub(super) fn build_batched_put(&self, line: &ImportLine) -> Option<(Put, OpId)> {
         if let Some(writer) = &self.writer {
-            writer.put_for_batch(&BulkRecord {
+            writer.build_batched_put(&BulkRecord {
                 key: line.key.clone(),
                 siblings: line.siblings.clone(),
             })
@@ -201,14 +201,18 @@ impl ImportWorker {
     }
 
     /// Counts an input line as imported or failed.
-    fn record_result(&self, line: &ImportLine, result: Result<(), Failure>) -> Result<(), Failure> {
+    fn count_line_result(
+        &self,
+        line: &ImportLine,
+        result: Result<(), Failure>,
+    ) -> Result<(), Failure> {
         match result {
             Ok(()) => self.tally.add_done(1),
             Err(mut failure) => {
                 if matches!(failure.code, ErrorCode::Denied | ErrorCode::UnknownBucket) {
                     return Err(failure);
                 }
-                if self.source == LineSource::Snapshot {
+                if self.source == ImportInputKind::Snapshot {
                     failure.message = format!("key {}: {failure}", show_key_and_sort(&line.key));
                 }
                 self.tally.add_failure(line.number, &failure);
@@ -223,7 +227,7 @@ impl ImportWorker {
         repeats_key: bool,
         retry_id: Option<OpId>,
     ) -> Result<WriteIfAbsentResult, Failure> {
-        if let (Some(writer), LineSource::Values) = (&self.writer, self.source) {
+        if let (Some(writer), ImportInputKind::Values) = (&self.writer, self.source) {
             return self
                 .set_counter(writer, line)
                 .await
@@ -236,7 +240,7 @@ impl ImportWorker {
             };
             if matches!(
                 writer.write_record(&record, retry_id, &self.tally).await?,
-                RecordResult::Expired
+                RecordWriteOutcome::Expired
             ) {
                 self.tally.add_expired();
                 return Ok(WriteIfAbsentResult::Expired);
@@ -259,7 +263,7 @@ impl ImportWorker {
         &self,
         writer: &RecordWriter,
         line: &ImportLine,
-    ) -> Result<RecordResult, Failure> {
+    ) -> Result<RecordWriteOutcome, Failure> {
         let count = extract_count(&line.value, &self.key_fields).map_err(Failure::usage)?;
         let record = BulkRecord {
             key: line.key.clone(),
@@ -288,7 +292,7 @@ impl ImportWorker {
                 .and_then(|text| parse(&text)),
         };
         let got = self
-            .get(line, &mut Backoff::new(&self.tally, self.retry_for))
+            .get_with_retries(line, &mut Backoff::new(&self.tally, self.retry_for))
             .await?;
         let found = got
             .siblings
@@ -363,7 +367,7 @@ impl ImportWorker {
     /// Replaces all current versions of the key with a line.
     async fn replace_all_versions(&self, line: &ImportLine) -> Result<(), Failure> {
         let mut backoff = Backoff::new(&self.tally, self.retry_for);
-        let mut context = self.read_context(line, &mut backoff).await?;
+        let mut context = self.read_causal_context(line, &mut backoff).await?;
         loop {
             // A context changes with every write, so the id is new even without the random seed, and a TTL is
             // renewed. Omitting that seed also deduplicates concurrent imports, which avoids siblings.
@@ -387,8 +391,8 @@ impl ImportWorker {
                         ErrorCode::TooManySiblings | ErrorCode::OpIdReused
                     ) {
                         // Another client has written the key meanwhile, so read it again before the retry.
-                        backoff.pause(failure).await?;
-                        context = self.read_context(line, &mut backoff).await?;
+                        backoff.wait_before_retry(failure).await?;
+                        context = self.read_causal_context(line, &mut backoff).await?;
                     } else {
                         backoff.on_error(failure).await?;
                     }
@@ -397,19 +401,23 @@ impl ImportWorker {
         }
     }
 
-    async fn read_context(
+    async fn read_causal_context(
         &self,
         line: &ImportLine,
         backoff: &mut Backoff<'_>,
     ) -> Result<Option<Context>, Failure> {
         Ok(self
-            .get(line, backoff)
+            .get_with_retries(line, backoff)
             .await?
             .context
             .map(Context::from_bytes))
     }
 
-    async fn get(&self, line: &ImportLine, backoff: &mut Backoff<'_>) -> Result<GetReply, Failure> {
+    async fn get_with_retries(
+        &self,
+        line: &ImportLine,
+        backoff: &mut Backoff<'_>,
+    ) -> Result<GetReply, Failure> {
         loop {
             let get = self.client.get(self.bucket.as_str(), &line.key.key);
             match self.batchers.gets.send(get.sort(&line.key.sort)).await {

@@ -182,7 +182,7 @@ impl BulkRecord {
         });
         let siblings = parsed.siblings.into_iter().map(|sibling| {
             Ok(BulkSibling {
-                value: decode_field("value", sibling.value, sibling.value_base64)?,
+                value: decode_text_or_base64("value", sibling.value, sibling.value_base64)?,
                 content_type: sibling.content_type,
                 conflicts: conflicts.clone().collect(),
                 expires_at_ms: sibling.expires_at_ms,
@@ -203,7 +203,7 @@ impl BulkRecord {
     /// True for a document that is too large for an ordinary put. Merging concurrent writes can produce one.
     pub(crate) fn is_oversized_document(&self, bucket: &BucketInfo) -> bool {
         let is_oversized = |BulkSibling { value, .. }: &BulkSibling| {
-            json::parse_with_limit(value, usize::MAX).is_ok_and(|object| {
+            json::parse_with_field_limit(value, usize::MAX).is_ok_and(|object| {
                 value.len() > bucket.value_bytes_max as usize
                     || json::count_fields(&object) > json::FIELDS_MAX
             })
@@ -219,7 +219,7 @@ impl BulkRecord {
     /// The number of bytes of key and values.
     pub(crate) fn size_bytes(&self) -> u64 {
         let values = self.siblings.iter().map(BulkSibling::size_bytes);
-        (self.key.bytes() + values.sum::<usize>()) as u64
+        (self.key.byte_len() + values.sum::<usize>()) as u64
     }
 
     /// Returns the record's approximate memory use, in bytes.
@@ -228,7 +228,7 @@ impl BulkRecord {
             .siblings
             .iter()
             .map(|value| size_of::<BulkSibling>() + value.size_bytes());
-        size_of::<Self>() + self.key.bytes() + values.sum::<usize>()
+        size_of::<Self>() + self.key.byte_len() + values.sum::<usize>()
     }
 }
 
@@ -239,13 +239,16 @@ pub(crate) fn decode_key(
 ) -> Result<Name, String> {
     let sort = match sort {
         [None, None] => Bytes::new(),
-        [text, base64] => decode_field("sort", text, base64)?,
+        [text, base64] => decode_text_or_base64("sort", text, base64)?,
     };
-    Ok(Name::new(decode_field("key", key, key_base64)?, sort))
+    Ok(Name::new(
+        decode_text_or_base64("key", key, key_base64)?,
+        sort,
+    ))
 }
 
 /// Decodes a field that is given either as text or as base64.
-fn decode_field(
+fn decode_text_or_base64(
     field: &str,
     text: Option<String>,
     base64: Option<String>,

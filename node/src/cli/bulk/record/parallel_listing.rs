@@ -6,7 +6,9 @@
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream::FuturesOrdered};
 use quorate_client::{Cursor, Error, Keys, raw};
-use quorate_core::{cursor_position, listing_cursor, message::BucketId, storage::RecordKey};
+use quorate_core::{
+    listing_cursor, message::BucketId, storage::RecordKey, unverified_cursor_position,
+};
 use quorate_wire::{ErrorCode, KeysReply};
 use tokio::task::{JoinHandle, yield_now};
 
@@ -21,15 +23,15 @@ struct TokenRange {
 }
 
 /// A range, the limit of its request, and its first page.
-type RangeResponse = (TokenRange, u32, Result<KeysReply, Error>);
+type TokenRangePage = (TokenRange, u32, Result<KeysReply, Error>);
 
 /// A listing in progress.
-pub(super) struct RangeListing {
+pub(super) struct ParallelKeyListing {
     seed: u32,
     bucket: BucketId,
     /// A range that needs another request. It precedes all ranges in `requests`.
     unfinished: Option<TokenRange>,
-    requests: FuturesOrdered<JoinHandle<RangeResponse>>,
+    requests: FuturesOrdered<JoinHandle<TokenRangePage>>,
     /// Where the next new range begins; `None` if the ranges have reached the last token.
     next_range_start: Option<Bytes>,
     /// The number of tokens in a new range.
@@ -37,7 +39,7 @@ pub(super) struct RangeListing {
     has_begun: bool,
 }
 
-impl RangeListing {
+impl ParallelKeyListing {
     /// Starts a listing after `cursor`. `seed` is the ring's hash seed.
     pub(super) fn new(seed: u32, bucket: BucketId, cursor: Bytes) -> Self {
         Self {
@@ -77,7 +79,7 @@ impl RangeListing {
             match response.map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))? {
                 None => return Ok(None),
                 Some((range, limit, Ok(page))) => {
-                    return Ok(Some(self.on_page(&range, limit, page)));
+                    return Ok(Some(self.schedule_rest_of_range(&range, limit, page)));
                 }
                 Some((range, _, Err(error))) => {
                     self.unfinished = Some(range);
@@ -89,8 +91,8 @@ impl RangeListing {
 
     fn next_token_range(&mut self) -> Option<TokenRange> {
         let cursor = self.next_range_start.take()?;
-        let last_token = cursor_token(&cursor).saturating_add(self.range_width);
-        self.next_range_start = self.cursor_after(last_token);
+        let last_token = ring_token_of_cursor(&cursor).saturating_add(self.range_width);
+        self.next_range_start = self.cursor_after_token(last_token);
         Some(TokenRange {
             cursor,
             last_token,
@@ -98,18 +100,26 @@ impl RangeListing {
         })
     }
 
-    fn cursor_after(&self, token: u64) -> Option<Bytes> {
+    fn cursor_after_token(&self, token: u64) -> Option<Bytes> {
         let position = RecordKey::new(token.checked_add(1)?, self.bucket, Bytes::new());
         Some(listing_cursor(self.seed, &position))
     }
 
     /// Schedules the remainder of `range`, and returns its page with a cursor valid for the whole bucket.
-    fn on_page(&mut self, range: &TokenRange, limit: u32, mut page: KeysReply) -> KeysReply {
+    fn schedule_rest_of_range(
+        &mut self,
+        range: &TokenRange,
+        limit: u32,
+        mut page: KeysReply,
+    ) -> KeysReply {
         let last_token = range.last_token;
         // Estimate the key density, but not from the first page, which is only a small probe of value sizes.
         if std::mem::replace(&mut self.has_begun, true) && range.is_whole {
-            let reached = page.cursor.as_ref().map_or(last_token, cursor_token);
-            let covered = reached.saturating_sub(cursor_token(&range.cursor));
+            let reached = page
+                .cursor
+                .as_ref()
+                .map_or(last_token, ring_token_of_cursor);
+            let covered = reached.saturating_sub(ring_token_of_cursor(&range.cursor));
             // Ranges aim at three quarters of a page, so that few overflow by chance.
             let percent = match page.cursor {
                 Some(_) => 75,
@@ -118,7 +128,7 @@ impl RangeListing {
             self.range_width = (covered / 100 + 1).saturating_mul(percent);
         }
         match page.cursor.clone() {
-            None => page.cursor = self.cursor_after(last_token),
+            None => page.cursor = self.cursor_after_token(last_token),
             Some(cursor) if last_token == u64::MAX => self.next_range_start = Some(cursor),
             Some(cursor) => {
                 self.unfinished = Some(TokenRange {
@@ -132,7 +142,7 @@ impl RangeListing {
     }
 }
 
-fn spawn_range_request(keys: &Keys, limit: u32, range: TokenRange) -> JoinHandle<RangeResponse> {
+fn spawn_range_request(keys: &Keys, limit: u32, range: TokenRange) -> JoinHandle<TokenRangePage> {
     let keys = raw::with_last_token(keys.clone(), range.last_token)
         .after(&Cursor::from_bytes(range.cursor.clone()))
         .limit(limit.into());
@@ -140,8 +150,8 @@ fn spawn_range_request(keys: &Keys, limit: u32, range: TokenRange) -> JoinHandle
 }
 
 /// Returns the ring token of a listing cursor, or zero for an empty cursor.
-fn cursor_token(cursor: &Bytes) -> u64 {
-    let position = cursor_position(cursor);
+fn ring_token_of_cursor(cursor: &Bytes) -> u64 {
+    let position = unverified_cursor_position(cursor);
     position
         .first_chunk()
         .map_or(0, |token| u64::from_be_bytes(*token))

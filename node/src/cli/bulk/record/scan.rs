@@ -14,9 +14,9 @@ use quorate_core::{message::BucketId, model::versions::listing_digest};
 use quorate_wire::{BucketInfo, ErrorCode, GetReply, KeyItem, KeysReply, Name};
 use serde::{Deserialize, Serialize};
 
-use super::{json_line::BulkRecord, parallel_listing::RangeListing};
+use super::{json_line::BulkRecord, parallel_listing::ParallelKeyListing};
 use crate::cli::{
-    bulk::{progress_counters::BulkTally, retry::Backoff},
+    bulk::{progress_counters::ProgressCounters, retry::Backoff},
     failure::Failure,
 };
 
@@ -43,7 +43,7 @@ const THROTTLE_PAUSE_MAX: Duration = Duration::from_secs(2);
 pub(crate) struct BucketScan<'a> {
     reader: ValueReader<'a>,
     /// `None` if the keys come from `known_keys` instead.
-    listing: Option<RangeListing>,
+    listing: Option<ParallelKeyListing>,
     lists_values: bool,
     is_throttled: bool,
     /// The number of keys in the next page. The first page is small, to learn how long values are.
@@ -77,7 +77,7 @@ struct ValueReader<'a> {
     r: Option<u8>,
     is_paced: bool,
     retry_for: Duration,
-    tally: &'a BulkTally,
+    tally: &'a ProgressCounters,
 }
 
 /// One page of a bucket's keys, with the values that were read for them.
@@ -104,7 +104,7 @@ impl<'a> BucketScan<'a> {
         r: Option<u8>,
         retry_for: Option<Duration>,
         cursor: Bytes,
-        tally: &'a BulkTally,
+        tally: &'a ProgressCounters,
     ) -> Result<Self, Failure> {
         let reader = ValueReader {
             client,
@@ -117,7 +117,7 @@ impl<'a> BucketScan<'a> {
         let id = bucket_id(bucket)?;
         Ok(Self {
             reader,
-            listing: Some(RangeListing::new(seed, id, cursor)),
+            listing: Some(ParallelKeyListing::new(seed, id, cursor)),
             lists_values: true,
             is_throttled: false,
             page_size: 16,
@@ -161,7 +161,7 @@ impl<'a> BucketScan<'a> {
         })
     }
 
-    async fn next_keys(&mut self) -> Result<Option<KeysReply>, Failure> {
+    async fn next_key_page(&mut self) -> Result<Option<KeysReply>, Failure> {
         let Some(listing) = &mut self.listing else {
             return Ok(self.next_page_of_given_keys());
         };
@@ -189,7 +189,7 @@ impl<'a> BucketScan<'a> {
     /// Returns the next page, or `None` at the end.
     pub(crate) async fn next(&mut self) -> Result<Option<ValuePage>, Failure> {
         let began = Instant::now();
-        let Some(page) = self.next_keys().await? else {
+        let Some(page) = self.next_key_page().await? else {
             return Ok(None);
         };
         let unchanged = page.items.iter().map(|item| {
@@ -237,7 +237,7 @@ impl<'a> ValueReader<'a> {
     }
 
     /// Reads the items with the indexes in `pending`. Returns the result for each index.
-    async fn get_all(
+    async fn get_pending_items(
         self,
         items: &[KeyItem],
         mut pending: Vec<usize>,
@@ -291,7 +291,7 @@ impl<'a> ValueReader<'a> {
         let pending = (0..page.items.len())
             .filter(|at| unchanged[*at].is_none() && page.items[*at].values.is_none())
             .collect();
-        let mut results = self.get_all(&page.items, pending).await?;
+        let mut results = self.get_pending_items(&page.items, pending).await?;
         let shares = results
             .values()
             .flatten()

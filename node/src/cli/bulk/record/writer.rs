@@ -14,7 +14,7 @@ use quorate_wire::{
 
 use super::json_line::{BulkRecord, BulkSibling};
 use crate::cli::{
-    bulk::{batcher::Batchers, progress_counters::BulkTally, retry::Backoff},
+    bulk::{batcher::BucketBatchers, progress_counters::ProgressCounters, retry::Backoff},
     failure::Failure,
 };
 
@@ -38,7 +38,7 @@ pub(crate) enum WritePurpose {
 
 /// The result of writing a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum RecordResult {
+pub(crate) enum RecordWriteOutcome {
     /// The key had no value, and now has those of the record.
     Added,
     /// The key had other values. They were replaced.
@@ -67,7 +67,7 @@ impl RestoreStartTime {
         instant: Instant,
         retry_for: Option<Duration>,
     ) -> Result<Self, Failure> {
-        let tally = BulkTally::default();
+        let tally = ProgressCounters::default();
         let mut backoff = Backoff::new(&tally, retry_for.or(Some(CLUSTER_TIME_TIMEOUT)));
         loop {
             if let Err(error) = raw::ring(client).await {
@@ -83,7 +83,7 @@ impl RestoreStartTime {
                     written. A majority of the nodes must be up: check quorate cluster status, \
                     then try again";
                 let failure = Failure::new(ErrorCode::Unavailable, message);
-                backoff.pause(failure).await?;
+                backoff.wait_before_retry(failure).await?;
                 // A status request makes the node compare clocks with all members, so the next
                 // attempt may get the time.
                 let _ = client.admin().status().await;
@@ -119,7 +119,7 @@ fn elapsed_ms(since: Instant) -> u64 {
 #[derive(Debug)]
 pub(crate) struct RecordWriter {
     pub(crate) client: Client,
-    pub(crate) batchers: Batchers,
+    pub(crate) batchers: BucketBatchers,
     pub(crate) bucket: BucketInfo,
     pub(crate) purpose: WritePurpose,
     /// When the restore began. Values that clients write after this time are never replaced.
@@ -160,7 +160,7 @@ pub(super) mod counter;
 
 impl RecordWriter {
     /// Returns the put that creates this key in a write batch, or `None` if it must be written individually.
-    pub(crate) fn put_for_batch(&self, record: &BulkRecord) -> Option<(Put, OpId)> {
+    pub(crate) fn build_batched_put(&self, record: &BulkRecord) -> Option<(Put, OpId)> {
         let may_have_expired = |value: &BulkSibling| {
             value
                 .expires_at_ms
@@ -191,8 +191,8 @@ impl RecordWriter {
         &self,
         record: &BulkRecord,
         mut retry_id: Option<OpId>,
-        tally: &BulkTally,
-    ) -> Result<RecordResult, Failure> {
+        tally: &ProgressCounters,
+    ) -> Result<RecordWriteOutcome, Failure> {
         let mut record = record.clone();
         if record
             .siblings
@@ -202,7 +202,7 @@ impl RecordWriter {
             let now_ms = cluster_time_ms(&self.client, self.retry_for).await?;
             record.siblings.retain(|value| !value.has_expired(now_ms));
             if record.siblings.is_empty() {
-                return Ok(RecordResult::Expired);
+                return Ok(RecordWriteOutcome::Expired);
             }
         }
         record.siblings.sort_unstable();
@@ -225,12 +225,12 @@ impl RecordWriter {
                     self.read_stored_record(&record, &mut backoff).await?,
                 )
             } else {
-                (RecordResult::Added, None)
+                (RecordWriteOutcome::Added, None)
             };
             if self.dry_run
                 || matches!(
                     outcome,
-                    RecordResult::Identical | RecordResult::KeptExisting
+                    RecordWriteOutcome::Identical | RecordWriteOutcome::KeptExisting
                 )
             {
                 return Ok(outcome);
@@ -248,7 +248,7 @@ impl RecordWriter {
                 return Err(failure);
             }
             if std::mem::replace(&mut reads, true) {
-                backoff.pause(failure).await?;
+                backoff.wait_before_retry(failure).await?;
             }
         }
     }
@@ -270,7 +270,7 @@ impl RecordWriter {
         &self,
         record: &BulkRecord,
         got: GetReply,
-    ) -> (RecordResult, Option<Context>) {
+    ) -> (RecordWriteOutcome, Option<Context>) {
         let keeps = self.purpose == WritePurpose::Merge || self.was_written_since_start(&got);
         let current = BulkRecord::new(record.key.clone(), got.siblings);
         // A strong key has a context even if it is absent.
@@ -279,13 +279,13 @@ impl RecordWriter {
             .filter(|_| !(self.is_strong() && current.siblings.is_empty()));
         self.reads_first.store(seen.is_some(), Ordering::Relaxed);
         let outcome = if current == *record {
-            RecordResult::Identical
+            RecordWriteOutcome::Identical
         } else if current.siblings.is_empty() {
-            RecordResult::Added
+            RecordWriteOutcome::Added
         } else if keeps {
-            RecordResult::KeptExisting
+            RecordWriteOutcome::KeptExisting
         } else {
-            RecordResult::Replaced
+            RecordWriteOutcome::Replaced
         };
         (outcome, seen.map(Context::from_bytes))
     }
@@ -323,7 +323,7 @@ impl RecordWriter {
             } else {
                 get.pr(self.bucket.r)
             };
-            let get = if is_large(record) {
+            let get = if exceeds_value_limit(record) {
                 get.timeout(LARGE_KEY_TIMEOUT)
             } else {
                 get
@@ -343,7 +343,7 @@ impl RecordWriter {
     ) -> Result<Put, Failure> {
         let Self { client, bucket, .. } = self;
         let put = if self.uses_restore_request(record) {
-            restore_request(client, bucket, record, self.began)?.context(seen)
+            build_restore_request(client, bucket, record, self.began)?.context(seen)
         } else if seen.is_some() {
             raw::blind(build_sibling_put(client, bucket, &record.key, first)).context(seen)
         } else {
@@ -398,7 +398,7 @@ impl RecordWriter {
     }
 }
 
-fn is_large(record: &BulkRecord) -> bool {
+fn exceeds_value_limit(record: &BulkRecord) -> bool {
     record.size_bytes() > VALUE_BYTES_MAX as u64
 }
 
@@ -419,7 +419,7 @@ fn build_sibling_put(
 }
 
 /// Returns the restore request that writes all siblings of `record`. Fails if the record has none.
-pub(crate) fn restore_request(
+pub(crate) fn build_restore_request(
     client: &Client,
     bucket: &BucketInfo,
     record: &BulkRecord,
@@ -443,7 +443,7 @@ pub(crate) fn restore_request(
         build_sibling_put(&client, bucket, &record.key, first),
         restore,
     );
-    Ok(if is_large(record) {
+    Ok(if exceeds_value_limit(record) {
         request.timeout(LARGE_KEY_TIMEOUT)
     } else {
         request

@@ -9,10 +9,10 @@ use nix::{
 };
 
 /// The pause before the next search for processes that have survived, or were forked meanwhile.
-pub(super) const KILL_PERIOD: Duration = Duration::from_millis(10);
+pub(super) const KILL_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The relevant fields of `/proc/PID/stat`.
-pub(super) struct Process {
+pub(super) struct ProcStat {
     pub(super) id: Pid,
     parent: Pid,
     pub(super) group: Pid,
@@ -21,7 +21,7 @@ pub(super) struct Process {
     is_zombie: bool,
 }
 
-impl Process {
+impl ProcStat {
     /// Returns `None` if the process is gone.
     pub(super) fn read_proc_stat(id: Pid) -> Option<Self> {
         let stat = fs::read(format!("/proc/{id}/stat")).ok()?;
@@ -46,12 +46,12 @@ fn parse_pid(text: &str) -> Option<Pid> {
 }
 
 /// Returns the descendants of this process, parents first, excluding the subtrees rooted at `spared`.
-pub(super) fn descendants(spared: &[Pid]) -> Vec<Process> {
+pub(super) fn descendants(spared: &[Pid]) -> Vec<ProcStat> {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     let mut others: Vec<_> = entries
         .filter_map(|entry| parse_pid(entry.file_name().to_str()?))
         .filter(|id| !spared.contains(id))
-        .filter_map(Process::read_proc_stat)
+        .filter_map(ProcStat::read_proc_stat)
         .collect();
     let mut found = Vec::new();
     let mut parents = vec![Pid::this()];
@@ -74,6 +74,6 @@ pub(super) fn kill_descendants(spared: &[Pid]) {
         if found.iter().all(|process| process.is_zombie) {
             return;
         }
-        thread::sleep(KILL_PERIOD);
+        thread::sleep(KILL_RETRY_INTERVAL);
     }
 }

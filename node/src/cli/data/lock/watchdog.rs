@@ -28,14 +28,14 @@ use nix::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::descendant_processes::{KILL_PERIOD, Process, descendants, kill_descendants};
-use crate::cli::terminal::signals::exit_code;
+use super::descendant_processes::{KILL_RETRY_INTERVAL, ProcStat, descendants, kill_descendants};
+use crate::cli::terminal::signals::exit_code_for_signal;
 
 /// The `argv[0]` that makes this binary run as the watchdog. `pkill quorate` does not match it.
 const PROCESS_NAME: &str = "lock-watchdog";
 
 /// A command to run under a lock.
-pub(super) struct LockedCommand<'a> {
+pub(super) struct CommandUnderLock<'a> {
     pub(super) command: &'a [OsString],
     pub(super) token: u64,
     pub(super) held_until: Instant,
@@ -105,12 +105,12 @@ pub(super) struct Watchdog {
 }
 
 impl Watchdog {
-    pub(super) fn start(job: &LockedCommand<'_>) -> io::Result<Self> {
+    pub(super) fn spawn_process(job: &CommandUnderLock<'_>) -> io::Result<Self> {
         let events = io::pipe()?;
         let report = io::pipe()?;
         // On a terminal, keep the command in our process group, so that it can read from the terminal.
         let on_terminal =
-            Process::read_proc_stat(Pid::this()).filter(|this| this.foreground.is_some());
+            ProcStat::read_proc_stat(Pid::this()).filter(|this| this.foreground.is_some());
         let config = WatchdogConfig {
             events: pipe_proc_path(&events.0),
             report: pipe_proc_path(&report.1),
@@ -152,7 +152,7 @@ impl Watchdog {
             Signal::try_from(signal),
             Ok(Signal::SIGINT | Signal::SIGQUIT)
         );
-        let this = Process::read_proc_stat(Pid::this());
+        let this = ProcStat::read_proc_stat(Pid::this());
         if is_keyboard && this.is_some_and(|this| this.foreground == Some(this.group)) {
             return Ok(());
         }
@@ -241,7 +241,7 @@ fn supervise_command(config: &WatchdogConfig, command: &mut Command) -> io::Resu
             Ok(Event::Renewed(_) | Event::Signal(_) | Event::Stop) => {}
             Err(RecvTimeoutError::Timeout) => {
                 kill_descendants(&[]);
-                kill_at = Deadline(Deadline::now() + KILL_PERIOD);
+                kill_at = Deadline(Deadline::now() + KILL_RETRY_INTERVAL);
             }
         }
     }
@@ -251,7 +251,7 @@ fn supervise_command(config: &WatchdogConfig, command: &mut Command) -> io::Resu
 fn spawn_event_threads(pipe: File, command: Pid) -> io::Result<Receiver<Event>> {
     let (sender, events) = sync_channel(1);
     let ended = sender.clone();
-    thread::Builder::new().spawn(move || ended.send(Event::Ended(reap_all(command))))?;
+    thread::Builder::new().spawn(move || ended.send(Event::Ended(reap_all_children(command))))?;
     thread::Builder::new().spawn(move || {
         let lines = BufReader::new(pipe).lines();
         let received = lines.map_while(|line| serde_json::from_str::<Event>(&line.ok()?).ok());
@@ -263,13 +263,13 @@ fn spawn_event_threads(pipe: File, command: Pid) -> io::Result<Receiver<Event>> 
 }
 
 /// Waits until no child is left, and returns the exit code of the command.
-fn reap_all(command: Pid) -> u8 {
+fn reap_all_children(command: Pid) -> u8 {
     let mut code = None;
     loop {
         code = code.or(match wait() {
             Ok(WaitStatus::Exited(id, code)) if id == command => u8::try_from(code).ok(),
             Ok(WaitStatus::Signaled(id, signal, _)) if id == command => {
-                Some(exit_code(signal as i32))
+                Some(exit_code_for_signal(signal as i32))
             }
             Err(Errno::ECHILD) => return code.unwrap_or(1),
             Ok(_) | Err(_) => None,

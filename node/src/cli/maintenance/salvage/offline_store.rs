@@ -34,7 +34,7 @@ use tokio::{
 };
 
 use crate::cli::{
-    bulk::{progress::ProgressTask, progress_counters::BulkTally},
+    bulk::{progress::ProgressDisplayTask, progress_counters::ProgressCounters},
     failure::Failure,
     terminal::output::print_note,
 };
@@ -70,7 +70,7 @@ pub(super) struct SalvageReport {
 }
 
 impl SalvageReport {
-    pub(super) fn is_complete(&self) -> bool {
+    pub(super) fn is_everything_salvaged(&self) -> bool {
         self.unreadable.is_empty()
             && self.missing_buckets.is_empty()
             && self.unconfirmed_buckets.is_empty()
@@ -103,16 +103,19 @@ impl SalvageReport {
 }
 
 /// Reads a directory on another thread, and shows the progress.
-pub(super) struct DirectoryReader {
+pub(super) struct OfflineStoreReader {
     path: PathBuf,
     pages: mpsc::Receiver<Vec<QuarantineRow>>,
     thread: JoinHandle<io::Result<Result<SalvageReport, Failure>>>,
-    progress: ProgressTask,
+    progress: ProgressDisplayTask,
 }
 
-impl DirectoryReader {
+impl OfflineStoreReader {
     /// Starts reading an engine's directory, or the only store of a data directory.
-    pub(super) fn start(path: &Path, selection: BucketSelection) -> Result<Self, Failure> {
+    pub(super) fn spawn_reader_thread(
+        path: &Path,
+        selection: BucketSelection,
+    ) -> Result<Self, Failure> {
         let entries = path
             .read_dir()
             .map_err(|error| Failure::usage(unreadable_store_message(path, &error)))?;
@@ -148,18 +151,18 @@ impl DirectoryReader {
             path.display()
         ));
         let (sender, pages) = mpsc::channel(1);
-        let tally = Arc::new(BulkTally::default());
+        let tally = Arc::new(ProgressCounters::default());
         Ok(Self {
             path: path.clone(),
             pages,
-            progress: ProgressTask::start(tally.clone(), "records", || None),
+            progress: ProgressDisplayTask::start_display(tally.clone(), "records", || None),
             thread: spawn_blocking(move || {
                 let store = SalvageReader::open(&path)?;
                 let is_identified = match selection.check_same_cluster(&store) {
                     Ok(is_identified) => is_identified,
                     Err(failure) => return Ok(Err(failure)),
                 };
-                read(&path, &store, &selection, is_identified, |page| {
+                read_store_records(&path, &store, &selection, is_identified, |page| {
                     tally.add_done(page.len() as u64);
                     sender.blocking_send(page).map_err(io::Error::other)
                 })
@@ -168,14 +171,14 @@ impl DirectoryReader {
         })
     }
 
-    pub(super) async fn next(&mut self) -> Option<Vec<QuarantineRow>> {
+    pub(super) async fn next_record_page(&mut self) -> Option<Vec<QuarantineRow>> {
         self.pages.recv().await
     }
 
     /// Stops reading. Fails unless the whole directory has been read.
-    pub(super) async fn finish(self) -> Result<SalvageReport, Failure> {
+    pub(super) async fn finish_and_report(self) -> Result<SalvageReport, Failure> {
         drop(self.pages);
-        self.progress.end().await;
+        self.progress.stop_display().await;
         let report = self.thread.await.map_err(io::Error::other).flatten();
         report.map_err(|error| {
             Failure::new(
@@ -194,7 +197,7 @@ fn unreadable_store_message(path: &Path, error: &io::Error) -> String {
     )
 }
 
-fn read(
+fn read_store_records(
     path: &Path,
     store: &SalvageReader,
     selection: &BucketSelection,
@@ -224,7 +227,7 @@ fn read(
                 } else {
                     [own, others].concat()
                 };
-                page.push(quarantine_row(name, &key, &copies, since_ms));
+                page.push(to_quarantine_row(name, &key, &copies, since_ms));
             }
             DestinationBucket::Skipped(name) => {
                 *report.skipped_buckets.entry(name.clone()).or_default() += 1;
@@ -272,11 +275,9 @@ fn record_copies_by_key(
             if table == Table::Hints {
                 others.extend(values);
             } else {
-                others.extend(
-                    values
-                        .iter()
-                        .filter_map(|value| Some(stale_record_quarantine::decode_value(value)?.1)),
-                );
+                others.extend(values.iter().filter_map(|value| {
+                    Some(stale_record_quarantine::decode_reason_and_record(value)?.1)
+                }));
             }
         }
         Some((key, own, others))
@@ -293,7 +294,7 @@ fn read_bucket_catalogue(store: &SalvageReader) -> Option<Catalogue> {
         .iter()
         .filter_map(|bytes| ClusterConfig::from_bytes(bytes).ok());
     let config = configs.max_by_key(|config| config.epoch)?;
-    Catalogue::from_config(&config, config.ring.replicas_limit()).ok()
+    Catalogue::from_config(&config, config.ring.configured_replicas_max()).ok()
 }
 
 /// Where the records of a stored bucket go.
@@ -394,7 +395,7 @@ fn bucket_create_flags(info: &BucketInfo) -> String {
     )
 }
 
-fn quarantine_row(
+fn to_quarantine_row(
     bucket: &str,
     record_key: &RecordKey,
     copies: &[Bytes],

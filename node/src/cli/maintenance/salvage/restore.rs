@@ -11,24 +11,27 @@ use quorate_core::model::json::conflicts_to_documents;
 use quorate_wire::{BucketInfo, ErrorBody, ErrorCode, Mode, Name, QuarantineRow, Version};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
-use crate::cli::bulk::record::{BulkRecord, parse_counter, restore_request};
+use crate::cli::bulk::record::{BulkRecord, build_restore_request, parse_counter};
 
 /// The operation ids of all restores of one version share this many leading bytes.
-const ID_PREFIX_BYTES: usize = 8;
+const OP_ID_PREFIX_BYTES: usize = 8;
 
-fn operation_id(row: &QuarantineRow, version: &Version, salt: u64) -> OpId {
+fn derive_restore_op_id(row: &QuarantineRow, version: &Version, salt: u64) -> OpId {
     let seed = [&row.id[..], version.dot.as_bytes()].concat();
     OpId::from_hash((xxh3_128(&seed) ^ u128::from(salt)).to_be_bytes())
 }
 
 /// True if `stored` is a value that an earlier restore of `version` has written.
 pub(super) fn is_restored_copy(stored: &Version, row: &QuarantineRow, version: &Version) -> bool {
-    let id = operation_id(row, version, 0);
-    !stored.tombstone && stored.op_id.starts_with(&id.as_bytes()[..ID_PREFIX_BYTES])
+    let id = derive_restore_op_id(row, version, 0);
+    !stored.tombstone
+        && stored
+            .op_id
+            .starts_with(&id.as_bytes()[..OP_ID_PREFIX_BYTES])
 }
 
 /// The restore of one salvaged version that no replica holds.
-pub(super) struct VersionRestore<'a> {
+pub(super) struct SalvagedVersionWriter<'a> {
     pub(super) bucket: &'a str,
     pub(super) row: &'a QuarantineRow,
     pub(super) version: &'a Version,
@@ -40,7 +43,7 @@ pub(super) struct VersionRestore<'a> {
     pub(super) is_key_specified: bool,
 }
 
-impl VersionRestore<'_> {
+impl SalvagedVersionWriter<'_> {
     /// Writes the version as a new value. Returns false if it is skipped, because it was restored before and
     /// has since been replaced or deleted.
     pub(super) async fn run(&self, client: &Client) -> Result<bool, ErrorBody> {
@@ -52,7 +55,7 @@ impl VersionRestore<'_> {
             .map_err(raw::error_body)?;
         let (client, mode) = (&raw::with_bucket_guard(client, &info), info.mode);
         if mode == Mode::Document {
-            return put_document(client, self.bucket, &info, row, self.version)
+            return merge_salvaged_document(client, self.bucket, &info, row, self.version)
                 .await
                 .map(|()| true);
         }
@@ -94,7 +97,9 @@ impl VersionRestore<'_> {
                 .put(self.bucket, &row.key, value.clone())
                 .content_type(version.content_type.clone())
         };
-        let mut put = put.sort(&row.sort).op_id(operation_id(row, version, salt));
+        let mut put = put
+            .sort(&row.sort)
+            .op_id(derive_restore_op_id(row, version, salt));
         if let Some(ttl) = self.ttl_ms {
             put = put.ttl(Duration::from_millis(ttl.max(1)));
         }
@@ -115,7 +120,7 @@ impl VersionRestore<'_> {
 }
 
 /// Merges a quarantined document into the current one, without replacing any value. Safe to repeat.
-async fn put_document(
+async fn merge_salvaged_document(
     client: &Client,
     bucket: &str,
     info: &BucketInfo,
@@ -133,7 +138,7 @@ async fn put_document(
     );
     if present.siblings.is_empty()
         && record.is_oversized_document(info)
-        && let Ok(restore) = restore_request(client, info, &record, None)
+        && let Ok(restore) = build_restore_request(client, info, &record, None)
     {
         let restore = restore.context(&present.context.map(Context::from_bytes));
         return raw::write(restore).await.map(drop).map_err(raw::error_body);

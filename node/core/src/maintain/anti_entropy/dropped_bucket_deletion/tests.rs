@@ -13,7 +13,7 @@ use crate::{
     storage::{
         BucketId, Table,
         lost_range::Gap,
-        scan::{StoreRange, bucket_of},
+        scan::{StoreRange, bucket_of_store_key},
     },
 };
 
@@ -72,17 +72,17 @@ fn drop_small(fixture: &mut Fixture) {
 fn count_records(fixture: &Fixture, bucket: BucketId) -> usize {
     let all = fixture.table_contents(Table::Objects);
     all.iter()
-        .filter(|(key, _)| bucket_of(key) == bucket)
+        .filter(|(key, _)| bucket_of_store_key(key) == bucket)
         .count()
 }
 
 fn assert_trees_match_records(fixture: &Fixture) {
     let objects = fixture.table_contents(Table::Objects);
     let view = fixture.node.view();
-    assert!(view.is_tree_ready());
+    assert!(view.is_merkle_tree_ready());
     assert_eq!(view.audit_merkle_tree(&objects), None);
     assert_eq!(
-        view.audit_stored_tree(&objects, fixture.table_contents(Table::Trees)),
+        view.audit_stored_merkle_tree(&objects, fixture.table_contents(Table::Trees)),
         None
     );
     assert!(
@@ -156,11 +156,12 @@ fn stored_leaf_hash_excludes_buckets_missing_from_seal() {
     let by_leaf: BTreeMap<u32, String> = (0..SMALL_BUCKET_KEYS)
         .map(|number| {
             let key = cluster.record_key(&small, &number.to_string().into(), &[]);
-            (depth.leaf_of(key.token), number.to_string())
+            (depth.leaf_of_token(key.token), number.to_string())
         })
         .collect();
-    let neighbour = fixture.find_key(|key, _| by_leaf.contains_key(&depth.leaf_of(key.token)));
-    let leaf = depth.leaf_of(fixture.record_key(&neighbour).token);
+    let neighbour =
+        fixture.find_key(|key, _| by_leaf.contains_key(&depth.leaf_of_token(key.token)));
+    let leaf = depth.leaf_of_token(fixture.record_key(&neighbour).token);
     fixture.put(&neighbour, |write| write.w = Some(1));
     fixture.advance_ms(3_000);
     // No time passes before the restart, so the stored hashes' seal does not list the small bucket.
@@ -209,7 +210,7 @@ fn listing_and_index_build_scan_only_their_bucket() {
 fn refill_pulls_only_affected_bucket() {
     let (mut fixture, small) = with_two_buckets();
     let bucket = Some(small);
-    fixture.node.handle_lost_ranges(vec![Gap {
+    fixture.node.handle_lost_token_ranges(vec![Gap {
         bucket,
         ..Gap::new(0, u64::MAX)
     }]);

@@ -25,15 +25,15 @@ use std::{
 use bytes::Bytes;
 
 use crate::{
-    model::key::successor,
-    replica::{LocalRecord, RecordChange, RecordWrite, merkle_hash::RecordHasher},
+    model::key::next_store_key,
+    replica::{CompletedRecordWrite, LocalRecord, PendingRecordWrite, merkle_hash::RecordHasher},
     runtime::{
         background_throttle::BackgroundJob,
         context::Cx,
-        derived_tables::{DerivedTable, MaintenanceStep, MaintenanceTrigger},
+        derived_tables::{DerivedTable, MaintenanceTrigger, NextMaintenanceStep},
     },
     storage::{
-        RecordKey, ScanBounds, ScanResult, Table, Write, lost_range::RecordLoss, merkle_format,
+        RecordKey, ScanBounds, ScanResult, Table, Write, lost_range::RecordLossEvent, merkle_format,
     },
 };
 
@@ -48,7 +48,7 @@ const SECTION_MEMORY_BYTES: usize = 200;
 const MEMORY_BYTES_MAX: usize = 32 << 20;
 
 #[derive(Clone, Copy, Debug)]
-struct Section {
+struct SectionHashState {
     /// The sum of the hashes of its records, with all completed writes; `None` if it is unknown.
     hash: Option<u64>,
     /// An upper bound on the sequence number of the latest write staged in this section.
@@ -57,7 +57,7 @@ struct Section {
 
 /// The background store operation in progress.
 #[derive(Debug, Default)]
-enum SectionTask {
+enum PendingSectionIo {
     #[default]
     Idle,
     /// Hashes the section that ends at this key. Holds the hash of the pages read so far.
@@ -69,17 +69,17 @@ enum SectionTask {
 
 /// The sections of all collections on this node.
 #[derive(Debug)]
-pub(crate) struct Sections {
+pub(crate) struct SectionHashIndex {
     hasher: RecordHasher,
     mean_items: u64,
     /// The sections, by their last key. The first section of a collection never has a hash.
-    by_end: BTreeMap<RecordKey, Section>,
+    by_end: BTreeMap<RecordKey, SectionHashState>,
     bytes: usize,
     /// The sections whose hashes need to be recomputed or saved.
     unsaved: BTreeSet<RecordKey>,
     /// The last entry of `unsaved` that the current round has visited.
     cursor: Option<RecordKey>,
-    task: SectionTask,
+    task: PendingSectionIo,
     /// Where the next page of stored rows begins; `None` once all have been read.
     restore_from: Option<Bytes>,
     trusts_stored_hashes: bool,
@@ -96,10 +96,15 @@ fn is_same_collection(left: &RecordKey, right: &RecordKey) -> bool {
 }
 
 /// Reads the first records from the store key `first` through the boundary `end`.
-fn scan_to_boundary(first: Bytes, end: &RecordKey) -> MaintenanceStep {
-    let bounds = ScanBounds::new(first, successor(&end.store_key()), PAGE_ITEMS, PAGE_BYTES);
+fn scan_to_boundary(first: Bytes, end: &RecordKey) -> NextMaintenanceStep {
+    let bounds = ScanBounds::new(
+        first,
+        next_store_key(&end.store_key()),
+        PAGE_ITEMS,
+        PAGE_BYTES,
+    );
     let only = Some(end.bucket);
-    MaintenanceStep::Scan(
+    NextMaintenanceStep::Scan(
         Table::Objects,
         ScanBounds {
             only_bucket: only,
@@ -108,7 +113,7 @@ fn scan_to_boundary(first: Bytes, end: &RecordKey) -> MaintenanceStep {
     )
 }
 
-impl Sections {
+impl SectionHashIndex {
     /// Creates an empty table, to be restored from disk. Sections hold `mean_items` items on average.
     pub(crate) fn new(hasher: RecordHasher, mean_items: usize) -> Self {
         Self {
@@ -118,7 +123,7 @@ impl Sections {
             bytes: 0,
             unsaved: BTreeSet::new(),
             cursor: None,
-            task: SectionTask::Idle,
+            task: PendingSectionIo::Idle,
             restore_from: Some(merkle_format::COLLECTION_SECTION_PREFIX.into()),
             trusts_stored_hashes: true,
             writes_staged: 0,
@@ -128,7 +133,7 @@ impl Sections {
     }
 
     /// Returns the last key and the hash of the section that begins after `start`, if the hash is known.
-    pub(crate) fn section_after(&self, start: &RecordKey) -> Option<(&RecordKey, u64)> {
+    pub(crate) fn next_section_end_and_hash(&self, start: &RecordKey) -> Option<(&RecordKey, u64)> {
         let mut later = self.by_end.range(start..);
         later.next().filter(|(first, _)| *first == start)?;
         let (end, section) = later
@@ -181,15 +186,15 @@ impl Sections {
     }
 
     /// Marks the section that ends at `end` as possibly changed by in-flight writes. Creates it if needed.
-    fn mark_dirty(&mut self, end: RecordKey) -> &mut Section {
-        if matches!(&self.task, SectionTask::Hashing(read, _) if *read == end) {
-            self.task = SectionTask::Idle;
+    fn mark_dirty(&mut self, end: RecordKey) -> &mut SectionHashState {
+        if matches!(&self.task, PendingSectionIo::Hashing(read, _) if *read == end) {
+            self.task = PendingSectionIo::Idle;
         }
         self.unsaved.insert(end.clone());
         let bytes = &mut self.bytes;
         let section = self.by_end.entry(end).or_insert_with_key(|end| {
             *bytes += SECTION_MEMORY_BYTES + end.key.len();
-            Section {
+            SectionHashState {
                 hash: None,
                 last_write: 0,
             }
@@ -232,9 +237,9 @@ impl Sections {
     }
 
     /// Handles the end of the oldest staged write. `change` is `None` if a full disk has rejected it.
-    fn on_write_ended(&mut self, change: Option<&RecordChange>) {
+    fn on_write_ended(&mut self, change: Option<&CompletedRecordWrite>) {
         self.writes_ended += 1;
-        let Some(RecordChange { location, old, new }) = change else {
+        let Some(CompletedRecordWrite { location, old, new }) = change else {
             return;
         };
         let key = &location.key;
@@ -248,7 +253,7 @@ impl Sections {
         };
         if matches!(old, LocalRecord::Unreadable) {
             self.invalidate_hash(end);
-        } else if let Some(Section {
+        } else if let Some(SectionHashState {
             hash: Some(section_hash),
             ..
         }) = self.by_end.get_mut(&end)
@@ -260,11 +265,11 @@ impl Sections {
     }
 
     /// Takes one step of the background work. Returns `None` if the next may follow after a short pause.
-    fn advance(&mut self, trigger: MaintenanceTrigger<'_>) -> Option<MaintenanceStep> {
+    fn advance(&mut self, trigger: MaintenanceTrigger<'_>) -> Option<NextMaintenanceStep> {
         match (trigger, std::mem::take(&mut self.task)) {
             (MaintenanceTrigger::Due, _) => {
                 return Some(match self.restore_from.clone() {
-                    Some(from) => MaintenanceStep::Scan(
+                    Some(from) => NextMaintenanceStep::Scan(
                         Table::Trees,
                         ScanBounds::new(from, Bytes::new(), PAGE_ITEMS, PAGE_BYTES),
                     ),
@@ -273,15 +278,15 @@ impl Sections {
             }
             (MaintenanceTrigger::Scanned { page, more }, _) if self.restore_from.is_some() => {
                 self.restore_saved_sections(page, more);
-                return Some(MaintenanceStep::Wait(Duration::ZERO));
+                return Some(NextMaintenanceStep::Wait(Duration::ZERO));
             }
             (
                 MaintenanceTrigger::Scanned { page, more },
-                SectionTask::Hashing(end, section_hash),
+                PendingSectionIo::Hashing(end, section_hash),
             ) => {
                 return self.add_page_to_hash(end, section_hash, page, more);
             }
-            (MaintenanceTrigger::Written, SectionTask::Removing(end)) => {
+            (MaintenanceTrigger::Written, PendingSectionIo::Removing(end)) => {
                 self.by_end.remove(&end);
                 self.unsaved.remove(&end);
                 self.bytes -= SECTION_MEMORY_BYTES + end.key.len();
@@ -289,7 +294,9 @@ impl Sections {
                     self.invalidate_hash(longer);
                 }
             }
-            (MaintenanceTrigger::Rejected, SectionTask::Saving(ends)) => self.unsaved.extend(ends),
+            (MaintenanceTrigger::Rejected, PendingSectionIo::Saving(ends)) => {
+                self.unsaved.extend(ends)
+            }
             (
                 MaintenanceTrigger::Scanned { .. }
                 | MaintenanceTrigger::Written
@@ -316,17 +323,17 @@ impl Sections {
             }
         }
         let last = page.iter().flatten().next_back().filter(|_| more);
-        self.restore_from = last.map(|(key, _)| successor(key));
+        self.restore_from = last.map(|(key, _)| next_store_key(key));
     }
 
     /// Saves the hashes of the next idle sections, or starts to compute a missing hash.
-    fn save_or_hash_next_sections(&mut self) -> MaintenanceStep {
+    fn save_or_hash_next_sections(&mut self) -> NextMaintenanceStep {
         let from = self.cursor.take().map_or(Unbounded, Excluded);
         let next = self.unsaved.range((from, Unbounded)).take(PAGE_ITEMS);
         let next: Vec<RecordKey> = next.cloned().collect();
         if next.is_empty() {
             self.idle_through_write = self.writes_ended;
-            return MaintenanceStep::Wait(SAVE_ROUND_PAUSE);
+            return NextMaintenanceStep::Wait(SAVE_ROUND_PAUSE);
         }
         let mut ends = Vec::new();
         let mut rows = Vec::new();
@@ -342,18 +349,20 @@ impl Sections {
                 }
                 None if rows.is_empty() => {
                     // The first boundary of a collection is read only to see whether it exists.
-                    let first = start
-                        .map_or_else(|| end.store_key(), |start| successor(&start.store_key()));
+                    let first = start.map_or_else(
+                        || end.store_key(),
+                        |start| next_store_key(&start.store_key()),
+                    );
                     self.cursor = Some(end.clone());
-                    self.task = SectionTask::Hashing(end.clone(), 0);
+                    self.task = PendingSectionIo::Hashing(end.clone(), 0);
                     return scan_to_boundary(first, &end);
                 }
                 None => break,
             }
             self.cursor = Some(end);
         }
-        self.task = SectionTask::Saving(ends);
-        MaintenanceStep::Write(rows)
+        self.task = PendingSectionIo::Saving(ends);
+        NextMaintenanceStep::Write(rows)
     }
 
     /// Adds a page of a section's records to the `section_hash` of the earlier ones.
@@ -363,7 +372,7 @@ impl Sections {
         mut section_hash: u64,
         page: ScanResult<'_>,
         more: bool,
-    ) -> Option<MaintenanceStep> {
+    ) -> Option<NextMaintenanceStep> {
         let Ok(items) = page else {
             // The write that repairs the corruption will queue the section again.
             self.unsaved.remove(&end);
@@ -380,16 +389,16 @@ impl Sections {
         let end_key = end.store_key();
         let last = items.last().map(|(key, _)| key);
         if let Some(last) = last.filter(|last| more && **last < end_key) {
-            self.task = SectionTask::Hashing(end.clone(), section_hash);
-            return Some(scan_to_boundary(successor(last), &end));
+            self.task = PendingSectionIo::Hashing(end.clone(), section_hash);
+            return Some(scan_to_boundary(next_store_key(last), &end));
         }
         if last != Some(&end_key) || !self.is_boundary(&end) {
             // Also invalidate the next row: deleting this one could make its outdated hash look valid.
             let longer = self.boundary_after(&end);
             let mut rows = vec![merkle_format::delete_collection_section(&end)];
             rows.extend(longer.map(|longer| merkle_format::put_collection_section(&longer, None)));
-            self.task = SectionTask::Removing(end);
-            return Some(MaintenanceStep::Write(rows));
+            self.task = PendingSectionIo::Removing(end);
+            return Some(NextMaintenanceStep::Write(rows));
         }
         if self.boundary_before(&end).is_some() {
             self.by_end.get_mut(&end)?.hash = Some(section_hash);
@@ -400,24 +409,24 @@ impl Sections {
     }
 }
 
-impl DerivedTable for Sections {
-    fn stage_rows(&mut self, _cx: &Cx<'_>, write: RecordWrite<'_>, batch: &mut Vec<Write>) {
+impl DerivedTable for SectionHashIndex {
+    fn stage_rows(&mut self, _cx: &Cx<'_>, write: PendingRecordWrite<'_>, batch: &mut Vec<Write>) {
         batch.extend(self.on_write_staged(write.key, matches!(write.new, LocalRecord::Absent)));
     }
 
-    fn on_write_finished(&mut self, _cx: &Cx<'_>, change: Option<&RecordChange>) {
+    fn on_write_finished(&mut self, _cx: &Cx<'_>, change: Option<&CompletedRecordWrite>) {
         self.on_write_ended(change);
     }
 
-    fn invalidate(&mut self, _cx: &Cx<'_>, loss: RecordLoss) {
+    fn invalidate(&mut self, _cx: &Cx<'_>, loss: RecordLossEvent) {
         self.invalidate_range(match loss {
-            RecordLoss::Gap(gap) => gap.first..=gap.last,
-            RecordLoss::Quarantine => 0..=u64::MAX,
+            RecordLossEvent::Gap(gap) => gap.first..=gap.last,
+            RecordLossEvent::Quarantine => 0..=u64::MAX,
         });
     }
 
     /// Nothing to write: the scans that build and correct the Merkle trees also invalidate the sections.
-    fn invalidate_on_disk(&self, _loss: RecordLoss) -> Option<Write> {
+    fn invalidate_on_disk(&self, _loss: RecordLossEvent) -> Option<Write> {
         None
     }
 
@@ -426,9 +435,9 @@ impl DerivedTable for Sections {
         cx: &mut Cx<'_>,
         trigger: MaintenanceTrigger<'_>,
         busy: Duration,
-    ) -> MaintenanceStep {
+    ) -> NextMaintenanceStep {
         self.advance(trigger).unwrap_or_else(|| {
-            MaintenanceStep::Wait(
+            NextMaintenanceStep::Wait(
                 cx.governor
                     .pause_after_step(BackgroundJob::AntiEntropy, busy),
             )

@@ -28,8 +28,8 @@ use super::leaf_set::LeafSet;
 use crate::{
     cluster::buckets::Catalogue,
     message::BucketId,
-    model::{key::successor, versions::ContextMacKey},
-    replica::{LocalRecord, RecordChange, Replica, merkle_hash::RecordHasher},
+    model::{key::next_store_key, versions::ContextMacKey},
+    replica::{CompletedRecordWrite, LocalRecord, Replica, merkle_hash::RecordHasher},
     storage::{
         Command, IoId, RecordKey, ScanBounds, ScanResult, Table,
         merkle_trie::{Depth, LeafRange, MerkleTrie},
@@ -103,7 +103,7 @@ impl TreeScan {
         old: Option<u64>,
         new: u64,
     ) -> bool {
-        if !(self.span.first..self.span.end).contains(&self.depth.leaf_of(record_key.token)) {
+        if !(self.span.first..self.span.end).contains(&self.depth.leaf_of_token(record_key.token)) {
             return true;
         }
         match &mut self.partial_leaf {
@@ -129,7 +129,7 @@ impl TreeScan {
                 let key = RecordKey::parse(last);
                 let end = key.as_ref().map_or_else(
                     || self.depth.leaf_count(),
-                    |key| self.depth.leaf_of(key.token),
+                    |key| self.depth.leaf_of_token(key.token),
                 );
                 let Some(key) = key.filter(|_| end == self.span.first) else {
                     return ScanProgress::Finished {
@@ -137,7 +137,7 @@ impl TreeScan {
                         unreadable_leaf: None,
                     };
                 };
-                self.start = successor(last);
+                self.start = next_store_key(last);
                 return ScanProgress::Paused(key);
             }
             (None, Some(search)) if items.is_ok() => LeafRange {
@@ -159,7 +159,8 @@ impl TreeScan {
                 ..search
             },
             (_, None) => LeafRange {
-                first: RecordKey::parse(&self.start).map_or(0, |key| self.depth.leaf_of(key.token)),
+                first: RecordKey::parse(&self.start)
+                    .map_or(0, |key| self.depth.leaf_of_token(key.token)),
                 end: self.span.end,
             },
         };
@@ -191,7 +192,7 @@ const fn middle_leaf(span: LeafRange) -> u32 {
 
 /// What the Merkle tree's scan has found in one page of the store.
 #[derive(Debug, Default)]
-pub(crate) struct PageFindings {
+pub(crate) struct ScannedPageSummary {
     /// A store command to run immediately, to continue a binary search for corruption.
     pub(crate) next: Option<Command>,
     /// Number of leaves whose hashes were wrong.
@@ -290,7 +291,7 @@ impl MerkleForest {
     }
 
     /// Returns true if no leaf waits for a rescan, so that the hashes cover all completed writes.
-    pub(crate) fn is_up_to_date(&self) -> bool {
+    pub(crate) fn are_all_leaves_current(&self) -> bool {
         self.is_built() && !self.has_leaves_to_scan() && self.unknown_buckets.is_none()
     }
 
@@ -325,26 +326,26 @@ impl MerkleForest {
 
     /// Moves the audit, the background check of hashes against records, to the leaf of a token. A page that
     /// the audit is still reading will be ignored.
-    pub(crate) fn set_audit_position(&mut self, token: u64) {
-        self.audit_cursor = self.depth.leaf_of(token);
+    pub(crate) fn move_hash_audit_to_token(&mut self, token: u64) {
+        self.audit_cursor = self.depth.leaf_of_token(token);
         self.scan.take_if(|scan| scan.reason == ScanReason::Audit);
     }
 
     /// Returns the token at which the current pass over all records continues.
-    pub(crate) fn next_scan_token(&self) -> u64 {
+    pub(crate) fn scan_resume_token(&self) -> u64 {
         let leaf = if self.is_built() {
             self.audit_cursor
         } else {
             self.built_until
         };
-        self.depth.first_token(leaf).unwrap_or(0)
+        self.depth.first_token_of_leaf(leaf).unwrap_or(0)
     }
 
     /// Updates the Merkle tries after a change of the bucket catalogue. Rebuilds them if a bucket has
     /// another placement, and rescans the leaves that held records of an unknown bucket.
     fn on_catalogue_changed(&mut self, catalogue: &Catalogue) {
         self.update_placements(catalogue);
-        let has_changed = |(seen, _): &mut (u64, LeafSet)| *seen != catalogue.hash();
+        let has_changed = |(seen, _): &mut (u64, LeafSet)| *seen != catalogue.catalogue_hash();
         if let Some((_, leaves)) = self.unknown_buckets.take_if(has_changed) {
             self.scan = None;
             let mut next = leaves.first_at_or_after(0);
@@ -378,7 +379,7 @@ impl MerkleForest {
 
     /// Returns the placement (replica count) of a record's bucket, which selects its Merkle tree. None
     /// if the bucket is unknown, or was dropped before the tries included it.
-    fn resolve_placement(
+    fn tree_placement_for_bucket(
         &mut self,
         bucket: BucketId,
         leaf: u32,
@@ -392,7 +393,7 @@ impl MerkleForest {
             return Some(*placement);
         }
         let Some(placement) = catalogue.placement(bucket) else {
-            let unknown = || (catalogue.hash(), LeafSet::default());
+            let unknown = || (catalogue.catalogue_hash(), LeafSet::default());
             self.unknown_buckets
                 .get_or_insert_with(unknown)
                 .1
@@ -406,10 +407,10 @@ impl MerkleForest {
     }
 
     /// Updates the hash of the leaf that holds a changed record.
-    fn on_record_changed(&mut self, change: &RecordChange, catalogue: &Catalogue) {
-        let RecordChange { location, old, new } = change;
+    fn on_record_changed(&mut self, change: &CompletedRecordWrite, catalogue: &Catalogue) {
+        let CompletedRecordWrite { location, old, new } = change;
         let record_key = &location.key;
-        let leaf = self.depth.leaf_of(record_key.token);
+        let leaf = self.depth.leaf_of_token(record_key.token);
         let is_readable = !matches!(old, LocalRecord::Unreadable);
         let old = self.hasher.hash_record(record_key, old);
         let new = self.hasher.hash_record(record_key, new);
@@ -424,7 +425,8 @@ impl MerkleForest {
             // The record's earlier contribution to the leaf hash is unknown, so rescan the leaf.
             self.mark_for_rescan(leaf);
         }
-        if let Some(placement) = self.resolve_placement(record_key.bucket, leaf, catalogue) {
+        if let Some(placement) = self.tree_placement_for_bucket(record_key.bucket, leaf, catalogue)
+        {
             let trie = self.tries.entry(placement).or_default();
             trie.add_to_leaf_hash(leaf, new.wrapping_sub(old));
         } else {
@@ -507,14 +509,14 @@ impl MerkleForest {
         more: bool,
         replica: &Replica,
         catalogue: &Catalogue,
-    ) -> PageFindings {
-        let mut findings = PageFindings::default();
+    ) -> ScannedPageSummary {
+        let mut findings = ScannedPageSummary::default();
         let Some(mut active) = self.scan.take_if(|scan| scan.io_id == io_id) else {
             return findings;
         };
         if let Ok(items) = items {
             for (store_key, value) in items {
-                self.inspect_record(
+                self.check_and_hash_scanned_record(
                     &mut active,
                     store_key,
                     value,
@@ -567,14 +569,14 @@ impl MerkleForest {
         findings
     }
 
-    fn inspect_record(
+    fn check_and_hash_scanned_record(
         &mut self,
         scan: &mut TreeScan,
         store_key: &Bytes,
         value: &Bytes,
         replica: &Replica,
         catalogue: &Catalogue,
-        findings: &mut PageFindings,
+        findings: &mut ScannedPageSummary,
     ) {
         let Some(record_key) = RecordKey::parse(store_key) else {
             return;
@@ -610,12 +612,12 @@ impl MerkleForest {
         let mut states = std::mem::take(&mut active.scanned_hashes);
         states.append(&mut active.written_hashes);
         states.retain(|record_key, _| {
-            (span.first..span.end).contains(&self.depth.leaf_of(record_key.token))
+            (span.first..span.end).contains(&self.depth.leaf_of_token(record_key.token))
         });
         // For a key with a write in progress, hash its last completed state. The scan may have read
         // either state.
         for (record_key, local_state) in
-            replica.active_keys_durable_states(self.depth.token_range(span))
+            replica.active_keys_durable_states(self.depth.token_range_of_leaves(span))
         {
             let is_passed = active
                 .partial_leaf
@@ -678,8 +680,13 @@ impl MerkleForest {
             .take_record_hashes(&mut active, span, replica)
             .into_iter();
         let depth = self.depth;
-        let states = states
-            .map(|(record_key, hash)| (depth.leaf_of(record_key.token), record_key.bucket, hash));
+        let states = states.map(|(record_key, hash)| {
+            (
+                depth.leaf_of_token(record_key.token),
+                record_key.bucket,
+                hash,
+            )
+        });
         let partial_leaf = active
             .partial_leaf
             .into_iter()
@@ -687,7 +694,7 @@ impl MerkleForest {
         let partial_leaf = partial_leaf.map(|(bucket, leaf_hash)| (span.first, bucket, leaf_hash));
         let mut hashes: LiteMap<Placement, BTreeMap<u32, u64>> = LiteMap::new();
         for (leaf, bucket, hash) in states.chain(partial_leaf) {
-            if let Some(placement) = self.resolve_placement(bucket, leaf, catalogue)
+            if let Some(placement) = self.tree_placement_for_bucket(bucket, leaf, catalogue)
                 && hash != 0
             {
                 let leaves = hashes.entry(placement).or_default();
@@ -733,7 +740,7 @@ impl MerkleForest {
 
     /// Checks the Merkle trees against the given records, which must be all stored records. Describes a
     /// difference, if there is one.
-    pub(crate) fn find_mismatch(
+    pub(crate) fn verify_trees_against_records(
         &self,
         secret: &ContextMacKey,
         me: NodeId,
@@ -753,7 +760,7 @@ impl MerkleForest {
             expected
                 .entry(placement)
                 .or_default()
-                .add_to_leaf_hash(self.depth.leaf_of(key.token), hash);
+                .add_to_leaf_hash(self.depth.leaf_of_token(key.token), hash);
         }
         let empty = MerkleTrie::default();
         let all = self.depth.all_leaves();

@@ -8,11 +8,11 @@
 use bytes::Bytes;
 use quorate_ring::Placement;
 
-use super::collection_section_hashes::Sections;
+use super::collection_section_hashes::SectionHashIndex;
 use crate::{
     cluster::buckets::Catalogue,
-    message::anti_entropy::{ASK_SUBRANGES_MAX, KeyRange, LeafKey, RecordSummary},
-    model::key::successor,
+    message::anti_entropy::{KeyRange, LeafKey, RecordSummary, SUBRANGES_PER_REQUEST_MAX},
+    model::key::next_store_key,
     replica::{LocalRecord, merkle_hash::RecordHasher},
     storage::{Command, IoId, RecordKey, ScanBounds, ScanResult, Table, merkle_trie::Depth},
 };
@@ -22,7 +22,7 @@ const PAGE_LEAVES_MAX: usize = 256;
 const PAGE_ITEMS: usize = 256;
 const PAGE_BYTES: usize = 512 << 10;
 /// One scan covers several Merkle leaves only while it reads at most this many unwanted records per leaf.
-const SKIPPED_PER_LEAF_MAX: usize = 4;
+const UNWANTED_RECORDS_PER_LEAF_MAX: usize = 4;
 /// The initiator of a comparison hashes about this many bytes of records for one request.
 const HASHED_BYTES_MAX: usize = 16 << 20;
 
@@ -76,14 +76,14 @@ impl LeafScan {
         mut leaves: Vec<u32>,
         KeyRange { after, until }: KeyRange,
         mode: LeafScanMode,
-        sections: &Sections,
+        sections: &SectionHashIndex,
     ) -> (Self, Option<Command>) {
         let first = after
             .as_ref()
-            .map_or(0, |record_key| depth.leaf_of(record_key.token));
+            .map_or(0, |record_key| depth.leaf_of_token(record_key.token));
         let last = until
             .as_ref()
-            .map_or(u32::MAX, |record_key| depth.leaf_of(record_key.token));
+            .map_or(u32::MAX, |record_key| depth.leaf_of_token(record_key.token));
         leaves.retain(|leaf| (first..=last).contains(leaf));
         let resumed = after.filter(|_| leaves.first() == Some(&first));
         let mut scan = Self {
@@ -108,23 +108,23 @@ impl LeafScan {
             let passed = scan
                 .add_cached_section_hashes(sections, after)
                 .unwrap_or(after);
-            scan.resume_key = Some(successor(&passed.store_key()));
+            scan.resume_key = Some(next_store_key(&passed.store_key()));
         }
         let command = scan.next_page_command(io_id);
         (scan, command)
     }
 
     /// Returns the leaves that the current page covers.
-    fn page_leaves(&self) -> &[u32] {
+    fn leaves_in_current_page(&self) -> &[u32] {
         &self.leaves[self.leaf_index..self.leaves.len().min(self.leaf_index + self.page_width)]
     }
 
-    /// Returns the index of the key's leaf in `page_leaves`, or `Err` if the key lies between those leaves.
-    fn find_leaf_of(&self, store_key: &Bytes) -> Result<usize, usize> {
+    /// Returns the index of the key's leaf in `leaves_in_current_page`, or `Err` if the key lies between those leaves.
+    fn leaf_index_for_key(&self, store_key: &Bytes) -> Result<usize, usize> {
         match store_key.first_chunk() {
             Some(token) if self.page_width > 1 => {
-                let leaf = self.depth.leaf_of(u64::from_be_bytes(*token));
-                self.page_leaves().binary_search(&leaf)
+                let leaf = self.depth.leaf_of_token(u64::from_be_bytes(*token));
+                self.leaves_in_current_page().binary_search(&leaf)
             }
             Some(_) | None => Ok(0),
         }
@@ -132,8 +132,10 @@ impl LeafScan {
 
     /// Returns the command for the next page. At the end of the range, closes the remaining subranges.
     fn next_page_command(&mut self, io_id: IoId) -> Option<Command> {
-        let (Some(&first), Some(&last)) = (self.page_leaves().first(), self.page_leaves().last())
-        else {
+        let (Some(&first), Some(&last)) = (
+            self.leaves_in_current_page().first(),
+            self.leaves_in_current_page().last(),
+        ) else {
             if let LeafScanMode::OwnSubranges(_) = self.mode {
                 self.close_subrange(None);
             }
@@ -143,16 +145,16 @@ impl LeafScan {
         let until = self
             .until
             .as_ref()
-            .filter(|until| self.depth.leaf_of(until.token) == last);
+            .filter(|until| self.depth.leaf_of_token(until.token) == last);
         let end = until.map_or_else(
             || self.depth.leaf_start_key(last + 1),
-            |until| successor(&until.store_key()),
+            |until| next_store_key(&until.store_key()),
         );
         if self.resume_key.as_ref() == Some(&end) {
             self.leaf_index = self.leaves.len();
             return self.next_page_command(io_id);
         }
-        if !matches!(self.mode, LeafScanMode::Keys(_)) && self.is_full() {
+        if !matches!(self.mode, LeafScanMode::Keys(_)) && self.has_reached_scan_limit() {
             self.more = true;
             return None;
         }
@@ -176,13 +178,13 @@ impl LeafScan {
         io_id: IoId,
         items: ScanResult<'_>,
         more: bool,
-        sections: &Sections,
+        sections: &SectionHashIndex,
         hasher: &mut RecordHasher,
         catalogue: &Catalogue,
     ) -> Option<Command> {
         let Ok(items) = items else {
             // Retry a multi-leaf page one leaf at a time, so that corruption hides only its own leaf.
-            if self.page_leaves().len() == 1 {
+            if self.leaves_in_current_page().len() == 1 {
                 self.is_incomplete = true;
                 self.leaf_index += 1;
                 self.resume_key = None;
@@ -198,9 +200,9 @@ impl LeafScan {
             if *store_key <= passed {
                 continue;
             }
-            if self.find_leaf_of(store_key).is_err() {
+            if self.leaf_index_for_key(store_key).is_err() {
                 skipped += 1;
-            } else if self.is_full() {
+            } else if self.has_reached_scan_limit() {
                 self.more = true;
                 return None;
             } else if let Some(record_key) = RecordKey::parse(store_key)
@@ -213,30 +215,30 @@ impl LeafScan {
             }
         }
         let stop = items.last().filter(|_| more);
-        let (finished, resumed) = match stop.map(|(key, _)| (self.find_leaf_of(key), key)) {
-            None => (self.page_leaves().len(), None),
-            Some((Ok(finished), key)) => (finished, Some(successor(key.max(&passed)))),
+        let (finished, resumed) = match stop.map(|(key, _)| (self.leaf_index_for_key(key), key)) {
+            None => (self.leaves_in_current_page().len(), None),
+            Some((Ok(finished), key)) => (finished, Some(next_store_key(key.max(&passed)))),
             Some((Err(finished), _)) => (finished, None),
         };
         self.leaf_index += finished;
         self.resume_key = resumed;
-        if skipped > SKIPPED_PER_LEAF_MAX * finished {
+        if skipped > UNWANTED_RECORDS_PER_LEAF_MAX * finished {
             self.page_width_max = self.page_width.div_ceil(2);
         }
         self.page_width = self.page_width_max.min(2 * self.page_width);
         self.next_page_command(io_id)
     }
 
-    fn is_full(&self) -> bool {
+    fn has_reached_scan_limit(&self) -> bool {
         let (records, bytes) = self.hashed_totals;
         match self.mode {
             LeafScanMode::Keys(max) => max <= self.entries.len(),
             LeafScanMode::OwnSubranges(_) => {
-                ASK_SUBRANGES_MAX <= self.subranges.len() || HASHED_BYTES_MAX <= bytes
+                SUBRANGES_PER_REQUEST_MAX <= self.subranges.len() || HASHED_BYTES_MAX <= bytes
             }
             // Stop if this node has far more records than the peer: the hashes then differ anyway.
             LeafScanMode::PeerSubranges(_, each) => {
-                2 * ASK_SUBRANGES_MAX * each <= records || 2 * HASHED_BYTES_MAX <= bytes
+                2 * SUBRANGES_PER_REQUEST_MAX * each <= records || 2 * HASHED_BYTES_MAX <= bytes
             }
         }
     }
@@ -245,12 +247,12 @@ impl LeafScan {
     /// Returns the last key covered.
     fn add_cached_section_hashes<'a>(
         &mut self,
-        sections: &'a Sections,
+        sections: &'a SectionHashIndex,
         after: &RecordKey,
     ) -> Option<&'a RecordKey> {
         let mut passed: Option<&RecordKey> = None;
-        while !self.is_full()
-            && let Some((end, hash)) = sections.section_after(passed.unwrap_or(after))
+        while !self.has_reached_scan_limit()
+            && let Some((end, hash)) = sections.next_section_end_and_hash(passed.unwrap_or(after))
         {
             let start = passed.unwrap_or(after);
             match &self.mode {
@@ -308,7 +310,7 @@ impl LeafScan {
         self.subrange_hash = self.subrange_hash.wrapping_add(hash);
         self.hashed_totals = (self.hashed_totals.0 + 1, self.hashed_totals.1 + bytes);
         if let LeafScanMode::OwnSubranges(each) = self.mode
-            && (self.hashed_totals.0.is_multiple_of(each) || self.is_full())
+            && (self.hashed_totals.0.is_multiple_of(each) || self.has_reached_scan_limit())
         {
             self.close_subrange(Some(record_key));
         }
@@ -332,7 +334,7 @@ impl LeafScan {
 
 /// The records that two replicas must exchange to become equal.
 #[derive(Debug, Default)]
-pub(crate) struct LeafDifference {
+pub(crate) struct KeysToPullAndPush {
     /// Keys for which the peer has versions that we lack.
     pub(crate) pulls: Vec<RecordKey>,
     /// Keys for which we have versions that the peer lacks.
@@ -344,8 +346,12 @@ pub(crate) struct LeafDifference {
 }
 
 /// Compares this node's and the peer's sorted key lists of the same Merkle leaves.
-pub(crate) fn diff_key_lists(depth: Depth, ours: &[LeafKey], theirs: &[LeafKey]) -> LeafDifference {
-    let mut diff = LeafDifference::default();
+pub(crate) fn diff_key_lists(
+    depth: Depth,
+    ours: &[LeafKey],
+    theirs: &[LeafKey],
+) -> KeysToPullAndPush {
+    let mut diff = KeysToPullAndPush::default();
     let mut a = ours.iter().peekable();
     let mut b = theirs.iter().peekable();
     loop {
@@ -365,7 +371,7 @@ pub(crate) fn diff_key_lists(depth: Depth, ours: &[LeafKey], theirs: &[LeafKey])
             continue;
         }
         diff.keys += 1;
-        let leaf = depth.leaf_of(record_key.token);
+        let leaf = depth.leaf_of_token(record_key.token);
         if diff.leaves.last() != Some(&leaf) {
             diff.leaves.push(leaf);
         }
@@ -411,7 +417,7 @@ mod tests {
     use super::*;
     use crate::{
         model::versions::{Actor, ContextMacKey, Dot, VersionVector},
-        storage::{BucketId, Unreadable},
+        storage::{BucketId, UnreadableError},
     };
 
     fn entry(key: u8, counters: &[(u8, u64)], hash: u64) -> LeafKey {
@@ -487,12 +493,13 @@ mod tests {
         let bucket = catalogue.find("default").unwrap().id;
         let placement = Placement::new(3);
         let mut hasher = RecordHasher::new(&ContextMacKey::new([1; 32]), NodeId::new(1));
-        let tokens = (0..2_000)
-            .flat_map(|leaf| (0..each).map(move |at| Depth::MIN.first_token(leaf).unwrap() + at));
+        let tokens = (0..2_000).flat_map(|leaf| {
+            (0..each).map(move |at| Depth::MIN.first_token_of_leaf(leaf).unwrap() + at)
+        });
         let store: Vec<Bytes> = tokens
             .map(|token| RecordKey::new(token, bucket, Bytes::new()).store_key())
             .collect();
-        let sections = Sections::new(
+        let sections = SectionHashIndex::new(
             RecordHasher::new(&ContextMacKey::new([1; 32]), NodeId::new(1)),
             1,
         );
@@ -520,7 +527,7 @@ mod tests {
             let is_corrupt =
                 (bounds.start..bounds.end).contains(&Depth::MIN.leaf_start_key(corrupt));
             let items = if is_corrupt {
-                Err(Unreadable {
+                Err(UnreadableError {
                     reason: String::new(),
                 })
             } else {
@@ -544,7 +551,9 @@ mod tests {
                 assert_eq!(commands, leaves.len());
                 let (same, fewer, more) = list(&leaves, each, corrupt, 256);
                 assert_eq!(keys, same);
-                assert!(more <= records + SKIPPED_PER_LEAF_MAX * leaves.len() + 2 * PAGE_ITEMS);
+                assert!(
+                    more <= records + UNWANTED_RECORDS_PER_LEAF_MAX * leaves.len() + 2 * PAGE_ITEMS
+                );
                 assert!(corrupt < 2_000 || step > 3 || each > 3 || fewer * 20 < commands);
             }
         }

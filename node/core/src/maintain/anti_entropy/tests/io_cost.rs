@@ -5,7 +5,7 @@ use quorate_ring::{Placement, RingEpoch};
 use super::*;
 use crate::{
     message::anti_entropy::KeyRange,
-    node::fixture::record,
+    node::fixture::encoded_record,
     storage::{Command, Table},
 };
 
@@ -18,7 +18,7 @@ fn push(fixture: &mut Fixture, tokens: impl Iterator<Item = u64>) {
             token,
             ..sample.clone()
         };
-        let bytes = record(&key, state.clone());
+        let bytes = encoded_record(&key, state.clone());
         (key, bytes, GcEpoch::ZERO)
     });
     let id = RpcId(7);
@@ -89,11 +89,11 @@ fn each_tree_level_cuts_repair_reads_sixteenfold() {
         let view = fixture.node.view();
         let objects = fixture.table_contents(Table::Objects);
         let stored = fixture.table_contents(Table::Trees);
-        assert!(view.is_tree_ready());
+        assert!(view.is_merkle_tree_ready());
         assert_eq!(stored.len(), 512 / expected + 1, "the leaves and the seal");
         assert_eq!(
             view.audit_merkle_tree(&objects)
-                .or_else(|| view.audit_stored_tree(&objects, stored)),
+                .or_else(|| view.audit_stored_merkle_tree(&objects, stored)),
             None
         );
         let body = TreeMessage::AskLeaves {

@@ -3,12 +3,12 @@
 use super::*;
 use crate::{
     message::range_read::{PageExtra, RangePage, RangeReadPurpose, ReadRange},
-    node::fixture::range_reads::SentRead,
-    replica::{Caller, Job, OpHandle},
+    node::fixture::range_reads::SentRangeRead,
+    replica::{Job, JobRequester, OpHandle},
     storage::{Command, RecordKey, scan::StoreRange},
 };
 
-fn send_hashes(fixture: &mut Fixture, read: &SentRead, hashes: Vec<u64>, stop: Option<Bytes>) {
+fn send_hashes(fixture: &mut Fixture, read: &SentRangeRead, hashes: Vec<u64>, stop: Option<Bytes>) {
     let extra = Some(PageExtra::Digest {
         hashes,
         time_share: 1_000,
@@ -23,7 +23,7 @@ fn send_hashes(fixture: &mut Fixture, read: &SentRead, hashes: Vec<u64>, stop: O
     );
 }
 
-fn confirm_digests(fixture: &mut Fixture, reads: &[SentRead]) {
+fn confirm_digests(fixture: &mut Fixture, reads: &[SentRangeRead]) {
     for read in reads {
         let RangeReadPurpose::Digest { expected, .. } = read.request.kind else {
             panic!("{read:?} is no digest");
@@ -122,7 +122,7 @@ fn replicate(fixture: &mut Fixture, key: RecordKey) {
     let message = Message::Replicate {
         id: RpcId(2),
         epoch: fixture.config().epoch,
-        record: crate::node::fixture::record(&key, versions),
+        record: crate::node::fixture::encoded_record(&key, versions),
         key,
         gc_epoch: GcEpoch::ZERO,
     };
@@ -136,8 +136,8 @@ fn cleanup_keeps_record_written_after_scan() {
     let key = RecordKey::parse(&reads[0].request.keys.start).unwrap();
     replicate(&mut fixture, key.clone());
     // A bulk job evicts the record from the cache, so that only the range tracker can detect the write.
-    fixture.node.shared.cx().submit_job_for(
-        Caller::BulkItem(OpHandle(0), 0),
+    fixture.node.shared.cx().submit_replica_job_for(
+        JobRequester::BulkItem(OpHandle(0), 0),
         &key,
         Job::ReadLatest,
     );
@@ -155,7 +155,7 @@ fn owner_digest_covers_only_moved_and_synced_records() {
     replicate(&mut fixture, key);
     let hashes = stored_hashes(&fixture);
     let foreign = fixture.key_by_ownership(false);
-    fixture.store_raw(&foreign, fixture.peer_record(&foreign, "value"));
+    fixture.store_raw_record(&foreign, fixture.record_written_by_peer(&foreign, "value"));
     let kind = RangeReadPurpose::Digest {
         expected: 0,
         only_bucket: None,

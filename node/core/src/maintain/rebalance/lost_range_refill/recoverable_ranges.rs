@@ -10,7 +10,7 @@ use quorate_ring::{NodeId, Token};
 
 use crate::{
     cluster::Cluster,
-    maintain::transfer::plan::Transfer,
+    maintain::transfer::plan::TokenRangePull,
     message::range_read::MissingRanges,
     runtime::context::Cx,
     storage::{
@@ -88,14 +88,18 @@ pub(super) fn difference(cluster: &Cluster, gaps: &[Gap], others: &[Gap]) -> Vec
 }
 
 /// Returns the replicas that serve reads. While data moves, these are the old ones.
-pub(super) fn read_replicas(cluster: &Cluster, bucket: BucketId, token: u64) -> Vec<NodeId> {
+pub(super) fn replicas_serving_reads(
+    cluster: &Cluster,
+    bucket: BucketId,
+    token: u64,
+) -> Vec<NodeId> {
     cluster.owners(&RecordKey::new(token, bucket, <_>::default()))
 }
 
 /// Returns the parts of this node's gaps that have no other replica.
 pub(super) fn gaps_without_other_replica(cluster: &Cluster) -> Vec<Gap> {
     filter_gaps(cluster, &cluster.gaps, &[], |bucket, token| {
-        read_replicas(cluster, bucket, token) == [cluster.me]
+        replicas_serving_reads(cluster, bucket, token) == [cluster.me]
     })
 }
 
@@ -105,15 +109,15 @@ pub(super) fn is_strong_bucket(cluster: &Cluster, bucket: Option<BucketId>) -> b
 
 /// The ranges in which this node and the sources of its finished transfers may lack records.
 #[derive(Debug)]
-pub(super) struct Coverage<'a> {
+pub(super) struct LostRangesByReplica<'a> {
     cluster: &'a Cluster,
     gaps: BTreeMap<NodeId, Vec<Gap>>,
     /// The ranges that were pulled from a node while it did not count for reads.
     incomplete: BTreeMap<NodeId, Vec<Gap>>,
 }
 
-impl<'a> Coverage<'a> {
-    pub(super) fn new(cx: &Cx<'a>, reports: Vec<(Transfer, MissingRanges)>) -> Self {
+impl<'a> LostRangesByReplica<'a> {
+    pub(super) fn new(cx: &Cx<'a>, reports: Vec<(TokenRangePull, MissingRanges)>) -> Self {
         let cluster = cx.cluster;
         let mut gaps = BTreeMap::from([(cluster.me, cluster.gaps.clone())]);
         let mut incomplete: BTreeMap<_, Vec<_>> = BTreeMap::new();
@@ -124,7 +128,7 @@ impl<'a> Coverage<'a> {
             .iter()
             .copied()
             .filter(|_| cluster.second_ring.is_some());
-        for node in dead.chain(cx.must_rebuild().then_some(cluster.me)) {
+        for node in dead.chain(cx.must_rebuild_local_data().then_some(cluster.me)) {
             incomplete.insert(node, vec![Gap::new(0, u64::MAX)]);
         }
         for (transfer, missing) in reports {
@@ -147,11 +151,16 @@ impl<'a> Coverage<'a> {
     /// Returns the lost ranges that no replica can restore, among the tokens that were pulled.
     pub(super) fn unrecoverable_gaps(&self, is_pulled: impl Fn(BucketId, u64) -> bool) -> Vec<Gap> {
         let gaps: Vec<Gap> = self.gaps.values().flatten().copied().collect();
-        filter_gaps(self.cluster, &gaps, &self.boundaries(), |bucket, token| {
-            is_pulled(bucket, token)
-                && self.count_replicas_with_gap(bucket, token) > 0
-                && !self.is_token_recoverable(bucket, token)
-        })
+        filter_gaps(
+            self.cluster,
+            &gaps,
+            &self.ranges_to_split_at(),
+            |bucket, token| {
+                is_pulled(bucket, token)
+                    && self.count_replicas_with_gap(bucket, token) > 0
+                    && !self.is_token_recoverable(bucket, token)
+            },
+        )
     }
 
     /// Returns this node's lost ranges that another replica can restore, among the tokens that were pulled.
@@ -159,12 +168,12 @@ impl<'a> Coverage<'a> {
         filter_gaps(
             self.cluster,
             &self.cluster.gaps,
-            &self.boundaries(),
+            &self.ranges_to_split_at(),
             |bucket, token| is_pulled(bucket, token) && self.is_token_recoverable(bucket, token),
         )
     }
 
-    fn boundaries(&self) -> Vec<Gap> {
+    fn ranges_to_split_at(&self) -> Vec<Gap> {
         self.gaps
             .values()
             .chain(self.incomplete.values())
@@ -175,7 +184,7 @@ impl<'a> Coverage<'a> {
 
     /// Returns how many replicas of a token have a gap there.
     fn count_replicas_with_gap(&self, bucket: BucketId, token: u64) -> usize {
-        let replicas = read_replicas(self.cluster, bucket, token);
+        let replicas = replicas_serving_reads(self.cluster, bucket, token);
         let gaps = replicas.iter().filter_map(|node| self.gaps.get(node));
         gaps.filter(|gaps| is_in_lost_range(gaps, bucket, token))
             .count()
@@ -190,7 +199,7 @@ impl<'a> Coverage<'a> {
                 .chain(self.incomplete.get(&node));
             !missing.any(|ranges| is_in_lost_range(ranges, bucket, token))
         };
-        read_replicas(self.cluster, bucket, token)
+        replicas_serving_reads(self.cluster, bucket, token)
             .into_iter()
             .any(is_complete)
             && (self.count_replicas_with_gap(bucket, token) < 2
@@ -198,7 +207,7 @@ impl<'a> Coverage<'a> {
     }
 
     /// True if a source has only just started, so that it is not known yet whether it is complete.
-    pub(super) fn has_starting_source(&self) -> bool {
+    pub(super) fn is_any_source_starting_up(&self) -> bool {
         let config = &self.cluster.config;
         self.incomplete.keys().any(|node| {
             *node != self.cluster.me

@@ -10,13 +10,13 @@ use bytes::Bytes;
 use quorate_gossip::Instant;
 
 use crate::{
-    effect::{internal_message::OperationNotice, outbox::ScanPurpose},
+    effect::{internal_message::LocalResultNotice, outbox::ScanPurpose},
     message::range_read::PAGE_BYTES,
-    model::key::successor,
-    replica::{Caller, Job, JobResult, LocalRecord, OpHandle},
+    model::key::next_store_key,
+    replica::{Job, JobRequester, JobResult, LocalRecord, OpHandle},
     runtime::{
         context::Cx,
-        derived_tables::BACKOFF,
+        derived_tables::BLOCKED_MAINTENANCE_BACKOFF,
         operation_table::{Flow, Input, Operation},
     },
     storage::{
@@ -28,11 +28,11 @@ use crate::{
 
 /// The interval and the maximum number of rescans of a page while its keys are being recovered. Any remaining
 /// key is recovered at its next access.
-pub(super) const RECOVERY_POLL: Duration = Duration::from_millis(100);
+pub(super) const RECOVERY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub(super) const RECOVERY_POLLS_MAX: u32 = 100;
 
 #[derive(Debug)]
-pub(super) struct GapSweepOp {
+pub(super) struct SuspectRecordSweepOp {
     handle: OpHandle,
     /// The ranges that are left. The last one is being scanned.
     ranges: Vec<Gap>,
@@ -51,7 +51,7 @@ pub(super) struct GapSweepOp {
     wake_at: Instant,
 }
 
-impl GapSweepOp {
+impl SuspectRecordSweepOp {
     pub(super) fn new(
         handle: OpHandle,
         to_abandon: Vec<Gap>,
@@ -120,26 +120,26 @@ impl GapSweepOp {
             } else {
                 continue;
             };
-            cx.submit_job_for(Caller::BulkItem(self.handle, 0), &key, job);
+            cx.submit_replica_job_for(JobRequester::BulkItem(self.handle, 0), &key, job);
             self.pending += 1;
         }
     }
 }
 
-impl Operation for GapSweepOp {
+impl Operation for SuspectRecordSweepOp {
     fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
-        self.wake_at = cx.now.mono + BACKOFF;
+        self.wake_at = cx.now.mono + BLOCKED_MAINTENANCE_BACKOFF;
         match input {
-            Input::Notice(OperationNotice::ScanPage { records, more, .. }) => {
+            Input::Notice(LocalResultNotice::ScanPage { records, more, .. }) => {
                 self.has_failed = records.is_err();
                 let records = records.unwrap_or_default();
                 self.next_cursor = records
                     .last()
                     .filter(|_| more)
-                    .map(|(key, _)| successor(key));
+                    .map(|(key, _)| next_store_key(key));
                 cx.batch_replica_jobs(|cx| self.submit_jobs(cx, &records));
             }
-            Input::Notice(OperationNotice::BulkItemDone(_, done)) => {
+            Input::Notice(LocalResultNotice::BulkItemDone(_, done)) => {
                 self.has_failed |= matches!(done, JobResult::Rejected(_));
             }
             Input::Timeout if self.pending == 0 => return self.scan(cx),
@@ -156,7 +156,7 @@ impl Operation for GapSweepOp {
         }
         if self.is_recovering && self.polls < RECOVERY_POLLS_MAX {
             self.polls += 1;
-            self.wake_at = cx.now.mono + RECOVERY_POLL;
+            self.wake_at = cx.now.mono + RECOVERY_POLL_INTERVAL;
             return self.wait_for_next_timeout();
         }
         self.polls = 0;

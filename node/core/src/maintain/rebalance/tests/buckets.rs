@@ -83,7 +83,7 @@ fn bucket_change_waits_for_live_nonmember() {
             .for_bucket("carts")
             .with_timeout(0),
     );
-    let confirms = fixture.take_sent(|message| {
+    let confirms = fixture.take_sent_messages(|message| {
         let Message::Ring {
             id,
             message: RingMessage::Confirm(ConfirmEpoch { epoch }),

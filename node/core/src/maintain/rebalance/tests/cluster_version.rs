@@ -30,7 +30,7 @@ fn node_stops_serving_on_unreadable_config() {
     let changes: [fn(&ClusterConfig) -> ClusterConfig; 3] = [
         |config| config.with_access_rules(vec![0xc1]),
         |config| config.with_buckets(vec![0xc1], String::new()),
-        |config| config.with_version(ClusterVersion::new(ClusterVersion::NEWEST.get() + 1)),
+        |config| config.with_cluster_version(ClusterVersion::new(ClusterVersion::NEWEST.get() + 1)),
     ];
     for change in changes {
         let mut fixture = Fixture::new(3);

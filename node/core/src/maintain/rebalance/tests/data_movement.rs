@@ -12,7 +12,7 @@ use crate::{
     model::{gc_epoch::GcEpoch, versions::VersionVector},
     node::fixture::{
         member,
-        range_reads::{SentRead, row, transfer_page},
+        range_reads::{SentRangeRead, last_transfer_page, row},
         ring_change_config,
     },
     replica::merkle_hash::RecordHasher,
@@ -26,7 +26,7 @@ fn replicate(fixture: &mut Fixture, key: &str, epoch: RingEpoch) {
         id: RpcId(1),
         epoch,
         key: record_key,
-        record: fixture.peer_record(key, "value"),
+        record: fixture.record_written_by_peer(key, "value"),
         gc_epoch: GcEpoch::ZERO,
     };
     fixture.receive(2, copy);
@@ -34,7 +34,7 @@ fn replicate(fixture: &mut Fixture, key: &str, epoch: RingEpoch) {
 
 /// True if the node acknowledged the replicated record, false if it rejected its epoch; else `None`.
 fn acknowledged(fixture: &mut Fixture) -> Option<bool> {
-    let responses = fixture.take_sent(|message| match message {
+    let responses = fixture.take_sent_messages(|message| match message {
         Message::Replicated {
             verdict: WriteAck::Durable,
             ..
@@ -51,7 +51,8 @@ fn acknowledged(fixture: &mut Fixture) -> Option<bool> {
 /// Returns a key that `n1` owns now, and whose owners change under `config` if and only if `moves`.
 fn key(fixture: &Fixture, config: &ClusterConfig, moves: bool) -> String {
     fixture.find_key(|record_key, owners| {
-        owners.contains(&node_id(1)) && config.changes_owners(Token::new(record_key.token)) == moves
+        owners.contains(&node_id(1))
+            && config.may_change_token_owners(Token::new(record_key.token)) == moves
     })
 }
 
@@ -63,7 +64,7 @@ fn new_owner_pulls_from_all_old_owners_except_dead() {
         let mut without = ring_change_config(&fixture.config(), &[1, 2, 3, 4]);
         without.dead.extend(dead);
         fixture.adopt_config(&without);
-        let pulled = fixture.serve_transfers(&[]);
+        let pulled = fixture.reply_to_transfer_requests(&[]);
         assert!(!pulled.is_empty());
         for (_, tokens) in &pulled {
             let same = pulled.iter().filter(|(_, other)| other == tokens);
@@ -94,7 +95,7 @@ fn down_source_does_not_block_other_transfers() {
 }
 
 /// Returns how many records a transfer request lists as already present.
-fn claimed_count(pull: &SentRead) -> usize {
+fn claimed_count(pull: &SentRangeRead) -> usize {
     let RangeReadPurpose::Transfer {
         existing_hashes: hashes,
         ..
@@ -118,7 +119,7 @@ fn later_sources_skip_already_transferred_records() {
                 .contains(&node_id(1))
     });
     let record_key = fixture.record_key(&key);
-    let row = row(&record_key, fixture.peer_record(&key, "value"));
+    let row = row(&record_key, fixture.record_written_by_peer(&key, "value"));
     fixture.adopt_config(&config);
     let mut claimed = Vec::new();
     while claimed.len() < 3 {
@@ -126,7 +127,7 @@ fn later_sources_skip_already_transferred_records() {
             let has_key = pull.request.keys.contains(&row.key);
             claimed.extend(has_key.then(|| claimed_count(&pull)));
             let rows = Vec::from_iter((has_key && claimed_count(&pull) == 0).then(|| row.clone()));
-            fixture.receive_peer_page(&pull, Ok(transfer_page(rows)));
+            fixture.receive_peer_page(&pull, Ok(last_transfer_page(rows)));
         }
         fixture.advance_ms(300);
     }
@@ -140,7 +141,7 @@ fn transfer_omits_records_receiver_already_has() {
     let put = fixture.put(&key, |write| write.w = Some(1));
     fixture.expect_written(put);
     let record_key = fixture.record_key(&key);
-    let record = fixture.read_raw(&key).expect("it is stored");
+    let record = fixture.read_raw_record(&key).expect("it is stored");
     let mut hasher = RecordHasher::new(&fixture.node.shared.cluster.context_key, node_id(9));
     let store_key = record_key.store_key();
     let hash = hasher.hash_stored_bytes(&store_key, &record);
@@ -163,9 +164,13 @@ fn transfer_sends_no_unowned_records_to_remote_site() {
     fixture.put(&key, |write| write.w = Some(1));
     let config = fixture.config();
     let members = (1..=3).map(member).chain(member(4).with_site("us"));
-    let ring = config.ring.next_ring(members.collect()).unwrap();
-    fixture
-        .adopt_config(&config.begin_change(ring, Vec::new(), "test".to_owned(), |_| NodeUuid::ANY));
+    let ring = config
+        .ring
+        .next_ring_for_members(members.collect())
+        .unwrap();
+    fixture.adopt_config(
+        &config.begin_ring_change(ring, Vec::new(), "test".to_owned(), |_| NodeUuid::ANY),
+    );
     let kind = RangeReadPurpose::Transfer {
         existing_hashes: [].into(),
         skipped_placements: Vec::new(),
@@ -184,7 +189,7 @@ fn transfer_sends_no_unowned_records_to_remote_site() {
 fn read_switch_waits_for_all_transfers() {
     let mut fixture = Fixture::new(3);
     fixture.adopt_config(&ring_change_config(&fixture.config(), &[1, 2, 3, 4]));
-    fixture.serve_transfers(&[]);
+    fixture.reply_to_transfer_requests(&[]);
     for from in 2..=4 {
         send_progress(&mut fixture, from, |progress| {
             progress.total = 8;
@@ -267,7 +272,7 @@ fn former_owner() -> (Fixture, String) {
     });
     let put = fixture.put(&key, |write| write.w = Some(1));
     fixture.expect_written(put);
-    fixture.take_replicates();
+    fixture.take_replicate_messages();
     fixture.adopt_config(&config);
     (fixture, key)
 }
@@ -326,7 +331,7 @@ fn returning_owner_refetches_record_with_pending_delete() {
                     .contains(&store_key)
                     .then(|| claimed_count(&pull)),
             );
-            fixture.receive_peer_page(&pull, Ok(transfer_page(Vec::new())));
+            fixture.receive_peer_page(&pull, Ok(last_transfer_page(Vec::new())));
         }
         fixture.advance_ms(300);
     }
@@ -357,7 +362,7 @@ fn new_owner_adopts_gc_epochs_of_old_owners() {
     fixture.adopt_config(&ring_change_config(&fixture.config(), &[1, 2, 3, 4]));
     let pull = fixture.take_range_reads().remove(0);
     let first = *pull.request.keys.token_range().start();
-    let mut page = transfer_page(Vec::new());
+    let mut page = last_transfer_page(Vec::new());
     page.extra = Some(PageExtra::Transfer {
         gc_epochs: vec![(slot_of_token(first), gc_epoch)],
         time_share: 0,
@@ -367,7 +372,7 @@ fn new_owner_adopts_gc_epochs_of_old_owners() {
     page.last_key = Some(pull.request.keys.start.clone());
     fixture.receive_peer_page(&pull, Ok(page));
     fixture.advance_ms(300);
-    fixture.serve_transfers(&[]);
+    fixture.reply_to_transfer_requests(&[]);
     fixture.advance_ms(1_000);
     assert_eq!(fixture.node.shared.replica.gc_epoch(first), gc_epoch);
 }

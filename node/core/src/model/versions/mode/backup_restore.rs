@@ -14,25 +14,27 @@ use bytes::Bytes;
 use quorate_wire::{BucketInfo, ErrorBody, Limit, Mode, Restore, WriteRequest};
 use xxhash_rust::xxh3::Xxh3;
 
-pub(crate) use self::payload::{RestoreAs, RestorePayload};
+pub(crate) use self::payload::{RestoreMethod, RestorePayload};
 use super::{
-    counter::{IncrementArgs, TtlWindowEnd, WindowLifetime},
+    counter::{IncrementArgs, TtlWindowEnd, TtlWindowLifetime},
     document::{
         self,
-        edit::{Edit, EditKind},
+        edit::{EditKind, EditOptions},
     },
-    interface::{PreReadRule, WriteRules, bucket_error, parse_increment_amount},
+    interface::{
+        PreReadRule, WriteCoordinationRules, invalid_for_bucket_error, parse_increment_amount,
+    },
 };
 use crate::model::{
     json,
     versions::{
         causal_context::Context,
         dot::{Dot, OpId},
-        dot_allocation::{ApplyOutcome, DotAllocator, VersionWrite, apply_client_write},
+        dot_allocation::{ClientPutOrDelete, ClientWriteOutcome, DotAllocator, apply_client_write},
         hlc_timestamp::HlcTimestamp,
         retry_status::RetryStatus,
         version_set::{Sibling, VersionSet},
-        write_checks::{Precondition, Rejection, WriteChecks},
+        write_checks::{Precondition, Rejection, WriteConstraints},
     },
 };
 
@@ -43,14 +45,14 @@ pub const CLOCK_SKEW_MAX_MS: u64 = 60_000;
 /// a key that was deleted again could be dropped by a replica whose tombstone still lists the id.
 const OP_ID_PERIOD_MS: u64 = 300_000;
 
-pub(super) const RESTORE_RULES: WriteRules = WriteRules {
+pub(super) const RESTORE_RULES: WriteCoordinationRules = WriteCoordinationRules {
     pre_read: PreReadRule::Always,
     uses_first_attempt_time: true,
-    ..WriteRules::PUT
+    ..WriteCoordinationRules::PUT
 };
 
 /// Write checks without any condition or limit, for the individual writes of a restore.
-pub(crate) const NO_WRITE_CHECKS: WriteChecks = WriteChecks {
+pub(crate) const NO_WRITE_CHECKS: WriteConstraints = WriteConstraints {
     precondition: Precondition::None,
     disk_low: false,
     siblings_max: usize::MAX,
@@ -68,24 +70,24 @@ impl RestorePayload {
     ) -> Result<Self, ErrorBody> {
         if !restore.siblings.is_empty() && bucket.mode != Mode::Siblings {
             let why = "stores only one value per key, but this key has siblings";
-            return Err(bucket_error(bucket, why).not_applied());
+            return Err(invalid_for_bucket_error(bucket, why).not_applied());
         }
         if !restore.conflicts.is_empty() && bucket.mode != Mode::Document {
             let why = "is not in document mode, so it cannot store conflicts";
-            return Err(bucket_error(bucket, why).not_applied());
+            return Err(invalid_for_bucket_error(bucket, why).not_applied());
         }
         let restore_as = match bucket.mode {
-            Mode::Siblings | Mode::Lww | Mode::Strong => RestoreAs::Versions,
-            Mode::Counter => RestoreAs::Counter(IncrementArgs {
+            Mode::Siblings | Mode::Lww | Mode::Strong => RestoreMethod::Versions,
+            Mode::Counter => RestoreMethod::Counter(IncrementArgs {
                 amount: parse_increment_amount(request)?,
-                lifetime: WindowLifetime::Until(
+                lifetime: TtlWindowLifetime::Until(
                     request
                         .expires_at_ms
                         .map_or(TtlWindowEnd::NEVER_EXPIRES, TtlWindowEnd),
                 ),
             }),
             Mode::Document => {
-                RestoreAs::Document(json::conflicts_to_documents(&restore.conflicts)?)
+                RestoreMethod::Document(json::conflicts_to_documents(&restore.conflicts)?)
             }
         };
         let began_ms = restore.began_ms.unwrap_or(issued_ms).min(issued_ms);
@@ -121,8 +123,12 @@ impl RestorePayload {
     }
 
     /// True if an earlier attempt has been applied, and `local` still has exactly its values.
-    pub(crate) fn is_applied(&self, local: &VersionSet, write: &VersionWrite) -> bool {
-        if !self.retry.is_resent() || local.find_op(write.op).is_none() {
+    pub(crate) fn is_already_restored(
+        &self,
+        local: &VersionSet,
+        write: &ClientPutOrDelete,
+    ) -> bool {
+        if !self.retry.is_resent() || local.find_applied_op(write.op).is_none() {
             return false;
         }
         let others = self
@@ -145,8 +151,8 @@ impl RestorePayload {
     pub(crate) fn check_disk_and_unchanged(
         &self,
         local: Option<&VersionSet>,
-        write: &VersionWrite,
-        checks: &WriteChecks,
+        write: &ClientPutOrDelete,
+        checks: &WriteConstraints,
     ) -> Result<(), Rejection> {
         if checks.disk_low {
             return Err(Rejection::Limit(Limit::DiskFull));
@@ -162,7 +168,7 @@ impl RestorePayload {
         };
         let is_superseded = |n| local.recent_ops.contains(nth_op_id(write.op, n).hash());
         if is_changed
-            || local.find_op(write.op).is_some()
+            || local.find_applied_op(write.op).is_some()
             || (1..=self.siblings.len() as u64).any(is_superseded)
         {
             return Err(Rejection::PreconditionFailed);
@@ -171,18 +177,18 @@ impl RestorePayload {
     }
 
     /// Replaces the versions of a key in a bucket with siblings, or in which the last write wins.
-    pub(crate) fn put_versions(
+    pub(crate) fn restore_versions(
         &self,
         local: Option<&VersionSet>,
         allocator: &mut DotAllocator,
-        mut write: VersionWrite,
-    ) -> ApplyOutcome {
+        mut write: ClientPutOrDelete,
+    ) -> ClientWriteOutcome {
         write.timestamp = write
             .timestamp
             .map(|timestamp| timestamp.min(HlcTimestamp::from_unix_ms(self.write_time_ms)));
         write.written_at_ms = write.written_at_ms.max(write.now_ms);
         let mut coordinated = apply_client_write(local, allocator, write.clone());
-        if let ApplyOutcome::NewVersion {
+        if let ClientWriteOutcome::NewVersion {
             dot, version_set, ..
         } = &mut coordinated
         {
@@ -209,16 +215,16 @@ impl RestorePayload {
     }
 
     /// Restores a document, then writes the conflict `layers` with older times, so that the same values win.
-    pub(crate) fn put_document(
+    pub(crate) fn restore_document(
         &self,
         local: Option<&VersionSet>,
         allocator: &mut DotAllocator,
-        write: &VersionWrite,
+        write: &ClientPutOrDelete,
         layers: &[Bytes],
-    ) -> Result<ApplyOutcome, Rejection> {
+    ) -> Result<ClientWriteOutcome, Rejection> {
         let mut put =
             |state: Option<&VersionSet>, n: u64, value: Option<Bytes>, context: Context| {
-                let edit = Edit {
+                let edit = EditOptions {
                     kind: if context.is_empty() {
                         EditKind::BlindPut
                     } else {
@@ -229,7 +235,7 @@ impl RestorePayload {
                     bytes_max: u32::MAX,
                     fields_max: usize::MAX,
                 };
-                let layer = VersionWrite {
+                let layer = ClientPutOrDelete {
                     op: nth_op_id(write.op, n),
                     context,
                     value,
@@ -240,9 +246,9 @@ impl RestorePayload {
                 document::write::apply(state, allocator, layer, &NO_WRITE_CHECKS, edit)
             };
         let mut coordinated = put(local, 0, write.value.clone(), write.context.clone())?;
-        if let ApplyOutcome::NewVersion { version_set, .. } = &mut coordinated {
+        if let ClientWriteOutcome::NewVersion { version_set, .. } = &mut coordinated {
             for (n, layer) in (1..).zip(layers) {
-                let ApplyOutcome::NewVersion {
+                let ClientWriteOutcome::NewVersion {
                     version_set: next, ..
                 } = put(
                     Some(version_set),
@@ -261,7 +267,7 @@ impl RestorePayload {
 }
 
 /// Returns a copy of a counter without the increments that `context` has seen.
-pub(crate) fn cleared_counter(
+pub(crate) fn without_seen_increments(
     local: &VersionSet,
     context: &Context,
 ) -> Result<VersionSet, Rejection> {

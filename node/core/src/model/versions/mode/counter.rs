@@ -7,7 +7,7 @@
 //! corrections and deletes, which can change while the version vector stays the same.
 //!
 //! The version expires with the counter's last TTL window. Its value changes when an earlier window ends, so
-//! responses to clients must use [`VersionSet::visible_at`].
+//! responses to clients must use [`VersionSet::state_visible_at`].
 
 mod compaction;
 pub(super) mod expiry;
@@ -20,16 +20,17 @@ use quorate_wire::{BucketInfo, Condition, ErrorBody, UpdateKind, WriteRequest};
 
 pub(crate) use self::expiry::IncrementArgs;
 pub use self::{
-    expiry::WindowLifetime,
+    expiry::TtlWindowLifetime,
     state::{
-        AckState, CompactedBase, CompactionRound, Counter, CounterContext, CounterRejection,
-        DUPLICATE_INCREMENTS_MAX, Increment, IncrementCopies, RecentIncrement, Shard, ShardTotal,
-        TtlWindowEnd, TtlWindowSums,
+        CompactedBase, CompactionRound, Counter, CounterCausalContext, CounterRejection,
+        DUPLICATE_INCREMENTS_MAX, DuplicateIncrementDots, IncrementAckState, IncrementIdentity,
+        RecentIncrement, Shard, ShardTotal, TtlWindowEnd, TtlWindowSums,
     },
 };
 use super::interface::{
-    BucketRules, RecordCompaction, RecordRules, ReplicationProtocol, RetryHandling, TtlStart,
-    WriteEffect, WriteRules, bucket_error, parse_increment_amount, unsupported_update,
+    BucketRules, RecordCompactionKind, RecordModeBehavior, ReplicationProtocol, RetryHandling,
+    TtlStart, WriteCoordinationRules, WriteEffect, invalid_for_bucket_error,
+    parse_increment_amount, unsupported_update_error,
 };
 use crate::model::versions::{
     causal_context::{Context, short_hash},
@@ -50,12 +51,12 @@ pub(super) const BUCKET_RULES: BucketRules = BucketRules {
     supports_indexes: Err("a counter bucket cannot have indexes"),
 };
 
-pub(super) const INCREMENT_RULES: WriteRules = WriteRules {
+pub(super) const INCREMENT_RULES: WriteCoordinationRules = WriteCoordinationRules {
     // Counter compaction requires all copies of a retried increment to have the same time.
     uses_first_attempt_time: true,
     // A retry responds with 0 if the counter has expired since the first attempt.
     default_numeric_value: Some(0),
-    ..WriteRules::PUT
+    ..WriteCoordinationRules::PUT
 };
 
 #[expect(
@@ -68,41 +69,41 @@ fn effect_of_request(
 ) -> Result<WriteEffect, ErrorBody> {
     match request.update {
         UpdateKind::Increment => {
-            check_options(bucket, request)?;
+            check_write_options(bucket, request)?;
             Ok(WriteEffect::Increment(IncrementArgs {
                 amount: parse_increment_amount(request)?,
                 lifetime: ttl_window_lifetime(bucket, request),
             }))
         }
         UpdateKind::Set | UpdateKind::Add => {
-            check_options(bucket, request)?;
+            check_write_options(bucket, request)?;
             if request.value.is_some() {
-                return Err(bucket_error(
+                return Err(invalid_for_bucket_error(
                     bucket,
                     "has counters, which can only be incremented or deleted",
                 ));
             }
             Ok(WriteEffect::DeleteCounter)
         }
-        UpdateKind::Renew => Err(bucket_error(
+        UpdateKind::Renew => Err(invalid_for_bucket_error(
             bucket,
             "has counters, whose ttl is renewed only by an increment",
         )),
-        other => Err(unsupported_update(bucket, other)),
+        other => Err(unsupported_update_error(bucket, other)),
     }
 }
 
-fn check_options(bucket: &BucketInfo, request: &WriteRequest) -> Result<(), ErrorBody> {
+fn check_write_options(bucket: &BucketInfo, request: &WriteRequest) -> Result<(), ErrorBody> {
     let has_ttl = request.ttl_ms.is_some() || request.expires_at_ms.is_some();
     let creates =
         request.update == UpdateKind::Increment && request.condition == Condition::IfAbsent;
     if has_ttl && !creates {
         let why = "has counters, which take their ttl from the bucket; only an increment with \
                    if-absent can have its own";
-        return Err(bucket_error(bucket, why));
+        return Err(invalid_for_bucket_error(bucket, why));
     }
     if request.condition == Condition::IfMatch {
-        return Err(bucket_error(
+        return Err(invalid_for_bucket_error(
             bucket,
             "has counters, which do not support if-match",
         ));
@@ -111,16 +112,16 @@ fn check_options(bucket: &BucketInfo, request: &WriteRequest) -> Result<(), Erro
 }
 
 /// Returns the lifetime of the counter's new TTL window, in case this increment starts one.
-fn ttl_window_lifetime(bucket: &BucketInfo, request: &WriteRequest) -> WindowLifetime {
+fn ttl_window_lifetime(bucket: &BucketInfo, request: &WriteRequest) -> TtlWindowLifetime {
     let ttl_ms = request.ttl_ms.unwrap_or(bucket.ttl_ms);
     match request.expires_at_ms {
-        Some(at_ms) => WindowLifetime::Until(TtlWindowEnd(at_ms)),
-        None if ttl_ms == 0 => WindowLifetime::Until(TtlWindowEnd::NEVER_EXPIRES),
-        None => WindowLifetime::Ttl(ttl_ms),
+        Some(at_ms) => TtlWindowLifetime::Until(TtlWindowEnd(at_ms)),
+        None if ttl_ms == 0 => TtlWindowLifetime::Until(TtlWindowEnd::NEVER_EXPIRES),
+        None => TtlWindowLifetime::Ttl(ttl_ms),
     }
 }
 
-impl RecordRules for Counter {
+impl RecordModeBehavior for Counter {
     fn has_derived_sibling(&self) -> bool {
         true
     }
@@ -129,7 +130,7 @@ impl RecordRules for Counter {
         true
     }
 
-    fn find_op(&self, _: &VersionSet, op: OpId) -> Option<u32> {
+    fn find_applied_op(&self, _: &VersionSet, op: OpId) -> Option<u32> {
         self.increment_amount(op.hash()).map(|_| 0)
     }
 
@@ -158,16 +159,16 @@ impl RecordRules for Counter {
         self.live_sums_by_window().into_keys().next()?.at_ms()
     }
 
-    fn increment_expiry(&self, dot: Dot) -> Option<TtlWindowEnd> {
+    fn expiry_of_increment(&self, dot: Dot) -> Option<TtlWindowEnd> {
         self.shards.get(&dot.actor).map(|shard| shard.window_end)
     }
 
-    fn includes(&self, set: &VersionSet, other: &VersionSet) -> bool {
+    fn subsumes_state(&self, set: &VersionSet, other: &VersionSet) -> bool {
         !set.clone().merge_counter(other)
     }
 
     fn has_all_versions_of(&self, set: &VersionSet, other: &VersionSet) -> bool {
-        set.includes(other)
+        set.subsumes_state(other)
     }
 
     /// Always true: the replica's version vector may legitimately lack the shards that it has compacted.
@@ -175,8 +176,8 @@ impl RecordRules for Counter {
         true
     }
 
-    fn compaction_kind(&self) -> RecordCompaction<'_> {
-        RecordCompaction::CompactCounter(self)
+    fn compaction_kind(&self) -> RecordCompactionKind<'_> {
+        RecordCompactionKind::CompactCounter(self)
     }
 
     fn vector_may_omit_nodes(&self) -> bool {

@@ -28,15 +28,15 @@ use quorate_wire::{BucketInfo, ErrorBody, UpdateKind, WriteBasis, WriteRequest};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use self::{
-    edit::{Edit, EditKind, MERGED_DOCUMENT_FIELDS_MAX},
-    resolved_view::{DocumentSize, View},
-    state::{Field, FieldContent, RequestTag, SeenWrites},
+    edit::{EditKind, EditOptions, MERGED_DOCUMENT_FIELDS_MAX},
+    resolved_view::{DocumentSize, ResolvedDocument},
+    state::{Field, FieldContent, RequestDedupTag, WritesSeenByMergeSide},
 };
 pub use self::{field_hashes::FieldHashes, state::Document};
 use super::conflict_list::ConflictList;
 use super::interface::{
-    BucketRules, PreReadRule, RecordRules, ReplicationProtocol, RetryHandling, TtlStart,
-    WriteEffect, WriteRules, unsupported_update,
+    BucketRules, PreReadRule, RecordModeBehavior, ReplicationProtocol, RetryHandling, TtlStart,
+    WriteCoordinationRules, WriteEffect, unsupported_update_error,
 };
 use crate::model::{
     json::{self, FIELDS_MAX, Json, Object},
@@ -58,9 +58,9 @@ pub(super) const BUCKET_RULES: BucketRules = BucketRules {
     supports_indexes: Ok(()),
 };
 
-pub(super) const fn write_rules(edit: Edit) -> WriteRules {
+pub(super) const fn write_rules(edit: EditOptions) -> WriteCoordinationRules {
     let is_renewal = matches!(edit.kind, EditKind::Renew);
-    WriteRules {
+    WriteCoordinationRules {
         pre_read: if is_renewal {
             PreReadRule::Always
         } else {
@@ -74,7 +74,7 @@ pub(super) const fn write_rules(edit: Edit) -> WriteRules {
         uses_first_attempt_time: true,
         may_be_backdated: matches!(edit.kind, EditKind::BlindPut | EditKind::PutAllFields),
         counts_changes: edit.kind.is_patch(),
-        ..WriteRules::PUT
+        ..WriteCoordinationRules::PUT
     }
 }
 
@@ -90,7 +90,7 @@ fn effect_of_request(
         }
         (UpdateKind::Set, None) => (EditKind::Delete, false, true),
         (UpdateKind::Set, Some(value)) => {
-            json::parse_with_limit(
+            json::parse_with_field_limit(
                 value,
                 if lacks_context {
                     FIELDS_MAX
@@ -108,7 +108,7 @@ fn effect_of_request(
             (kind, has_new_ttl || lacks_context || request.blind, false)
         }
         (UpdateKind::Patch, Some(value)) => {
-            let removes = has_null(&json::parse(value)?);
+            let removes = patch_contains_null(&json::parse(value)?);
             if request.blind && lacks_context {
                 (EditKind::BlindPatch, has_ttl, false)
             } else {
@@ -116,9 +116,9 @@ fn effect_of_request(
             }
         }
         (UpdateKind::Renew, _) => (EditKind::Renew, true, false),
-        (other, _) => return Err(unsupported_update(bucket, other)),
+        (other, _) => return Err(unsupported_update_error(bucket, other)),
     };
-    Ok(WriteEffect::EditDocument(Edit {
+    Ok(WriteEffect::EditDocument(EditOptions {
         kind,
         sets_expiry,
         removes_without_context: removes && lacks_context,
@@ -127,19 +127,19 @@ fn effect_of_request(
     }))
 }
 
-fn has_null(patch: &Object) -> bool {
+fn patch_contains_null(patch: &Object) -> bool {
     patch.values().any(|value| match value {
         Json::Leaf(_) => value.is_null(),
-        Json::Object(inner) => has_null(inner),
+        Json::Object(inner) => patch_contains_null(inner),
     })
 }
 
-impl RecordRules for Document {
+impl RecordModeBehavior for Document {
     fn has_derived_sibling(&self) -> bool {
         true
     }
 
-    fn find_op(&self, set: &VersionSet, op: OpId) -> Option<u32> {
+    fn find_applied_op(&self, set: &VersionSet, op: OpId) -> Option<u32> {
         set.recent_ops
             .find(op.hash())
             .map(|known| known.request_hash)
@@ -148,7 +148,7 @@ impl RecordRules for Document {
     fn context(&self, set: &VersionSet) -> Context {
         Context {
             vector: set.vector.clone(),
-            field_hashes: View::from_document(self).field_hashes(),
+            field_hashes: ResolvedDocument::from_document(self).field_hashes(),
             ..Context::default()
         }
     }
@@ -161,23 +161,28 @@ impl RecordRules for Document {
     fn is_unchanged_since(&self, set: &VersionSet, context: &Context) -> bool {
         let is_same = || {
             !set.is_all_tombstones()
-                && context.field_hashes == View::from_document(self).field_hashes()
+                && context.field_hashes == ResolvedDocument::from_document(self).field_hashes()
         };
         !self.any_edit_dot_matches(|dot| !context.vector.covers(dot))
             && (context.values_hash == 0 || is_same())
     }
 
     fn conflicts(&self, pointer_bytes_max: usize) -> ConflictList {
-        View::from_document(self).conflicts(pointer_bytes_max)
+        ResolvedDocument::from_document(self).conflicts(pointer_bytes_max)
     }
 
     /// Counts the top-level fields that have appeared or disappeared.
-    fn count_changes(&self, before: Option<&VersionSet>, now_ms: u64) -> Option<i64> {
+    fn count_changed_fields(&self, before: Option<&VersionSet>, now_ms: u64) -> Option<i64> {
         let live = before.filter(|before| before.live_values(now_ms).next().is_some());
-        let old = live.and_then(VersionSet::document).map(View::from_document);
-        let mut old = old.into_iter().flat_map(View::top_level_names).peekable();
+        let old = live
+            .and_then(VersionSet::document)
+            .map(ResolvedDocument::from_document);
+        let mut old = old
+            .into_iter()
+            .flat_map(ResolvedDocument::top_level_names)
+            .peekable();
         let mut count = 0;
-        for name in View::from_document(self).top_level_names() {
+        for name in ResolvedDocument::from_document(self).top_level_names() {
             while old.next_if(|gone| *gone < name).is_some() {
                 count += 1;
             }
@@ -202,7 +207,7 @@ impl Document {
 
     /// Renders the document as the single version that the rest of the node works with.
     fn render_as_sibling(&self) -> (Dot, Sibling) {
-        let view = View::from_document(self);
+        let view = ResolvedDocument::from_document(self);
         let value = view.render();
         let writes = self
             .root
@@ -297,13 +302,13 @@ impl VersionSet {
 
     /// Returns the sorted request tags of this state's writes, so that a merge can recognise their retries.
     /// Empty in the usual case that one state dominates the other, which rules out unseen copies.
-    fn dedup_tags_for_merge(&self, other: &Self) -> Vec<RequestTag> {
+    fn dedup_tags_for_merge(&self, other: &Self) -> Vec<RequestDedupTag> {
         if other.vector.dominates(&self.vector) || self.vector.dominates(&other.vector) {
             return Vec::new();
         }
         let mut tags: Vec<_> = self
             .superseded_ops()
-            .map(|known| RequestTag::from_op_and_request(known.op, known.request_hash))
+            .map(|known| RequestDedupTag::from_op_and_request(known.op, known.request_hash))
             .collect();
         if let Some(document) = self.document() {
             document
@@ -337,14 +342,14 @@ impl VersionSet {
                 .all(|one| one.omitted.is_none()),
             "a partial document is completed before it is merged"
         );
-        let theirs = SeenWrites {
+        let theirs = WritesSeenByMergeSide {
             vector: &other.vector,
             tags: other.dedup_tags_for_merge(self),
         };
         let tags = self.dedup_tags_for_merge(other);
         let mut changed = self.document().is_none();
         let mut document = self.take_document();
-        let ours = SeenWrites {
+        let ours = WritesSeenByMergeSide {
             vector: &self.vector,
             tags,
         };
@@ -370,7 +375,7 @@ impl VersionSet {
             let mut document = self.take_document();
             Arc::make_mut(&mut document)
                 .root
-                .change_entries(&|entries| {
+                .update_entries_recursively(&|entries| {
                     for entry in entries {
                         entry.content = FieldContent::Expired;
                     }

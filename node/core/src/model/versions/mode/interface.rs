@@ -11,11 +11,11 @@ use super::{
         expiry::IncrementArgs,
         state::{Counter, TtlWindowEnd},
     },
-    document::edit::Edit,
+    document::edit::EditOptions,
 };
 use crate::model::versions::{
     causal_context::{self, Context},
-    dot::{Dot, OpId, short_hash},
+    dot::{Dot, OpId, short_request_hash},
     last_op_per_writer::TimestampedOp,
     version_set::{Delta, Sibling, VersionSet},
     version_vector::VersionVector,
@@ -106,7 +106,7 @@ pub(crate) enum WriteEffect {
     /// Deletes the increments that the context has seen.
     DeleteCounter,
     /// Changes the fields of a document, or its expiry.
-    EditDocument(Edit),
+    EditDocument(EditOptions),
     /// In any mode: replaces all values with those from a backup.
     Restore(Arc<RestorePayload>),
 }
@@ -114,7 +114,7 @@ pub(crate) enum WriteEffect {
 /// The rules that a coordinator must follow for one kind of [`WriteEffect`].
 #[derive(Clone, Copy, Debug)]
 #[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
-pub(crate) struct WriteRules {
+pub(crate) struct WriteCoordinationRules {
     pub(crate) pre_read: PreReadRule,
     /// True if a node that does not know the cluster's time must reject the write.
     pub(crate) needs_cluster_time: bool,
@@ -127,11 +127,11 @@ pub(crate) struct WriteRules {
     pub(crate) may_be_backdated: bool,
     /// The number to put in the response if the key has no numeric value.
     pub(crate) default_numeric_value: Option<i64>,
-    /// True if the number in the response comes from [`RecordRules::count_changes`].
+    /// True if the number in the response comes from [`RecordModeBehavior::count_changed_fields`].
     pub(crate) counts_changes: bool,
 }
 
-impl WriteRules {
+impl WriteCoordinationRules {
     /// The rules of an ordinary put or delete.
     pub(super) const PUT: Self = Self {
         pre_read: PreReadRule::No,
@@ -160,7 +160,7 @@ pub(crate) enum PreReadRule {
 
 /// How garbage collection shrinks a record that is not deleted.
 #[derive(Debug)]
-pub(crate) enum RecordCompaction<'a> {
+pub(crate) enum RecordCompactionKind<'a> {
     /// Drop the [retired actors](VersionSet::prunable_actors) from the version vector while the key is idle.
     PruneVector,
     /// Compact the old shards of this counter, which may be incremented meanwhile.
@@ -171,7 +171,7 @@ pub(crate) enum RecordCompaction<'a> {
 ///
 /// The defaults implement a dotted version vector set. Undocumented methods are described at the
 /// [`VersionSet`] methods of the same name.
-pub(crate) trait RecordRules {
+pub(crate) trait RecordModeBehavior {
     /// True if the version is computed from the mode's state. It is then not stored, and the record is never
     /// sent without its value.
     fn has_derived_sibling(&self) -> bool {
@@ -199,7 +199,7 @@ pub(crate) trait RecordRules {
     }
 
     /// Counts the changes from `before` to this state, for the response to a write at `now_ms`.
-    fn count_changes(&self, _before: Option<&VersionSet>, _now_ms: u64) -> Option<i64> {
+    fn count_changed_fields(&self, _before: Option<&VersionSet>, _now_ms: u64) -> Option<i64> {
         None
     }
 
@@ -208,9 +208,9 @@ pub(crate) trait RecordRules {
         0
     }
 
-    fn find_op(&self, set: &VersionSet, op: OpId) -> Option<u32> {
+    fn find_applied_op(&self, set: &VersionSet, op: OpId) -> Option<u32> {
         if let Some((_, live)) = set.siblings().find(|(_, sibling)| sibling.op == op) {
-            return Some(short_hash(live.request_hash));
+            return Some(short_request_hash(live.request_hash));
         }
         set.recent_ops
             .find(op.hash())
@@ -253,7 +253,7 @@ pub(crate) trait RecordRules {
     }
 
     /// Returns when the increment with this dot expires. `None` for modes other than counters.
-    fn increment_expiry(&self, _dot: Dot) -> Option<TtlWindowEnd> {
+    fn expiry_of_increment(&self, _dot: Dot) -> Option<TtlWindowEnd> {
         None
     }
 
@@ -261,8 +261,8 @@ pub(crate) trait RecordRules {
         set.build_delta(before, op_ids, set.mode.clone())
     }
 
-    /// See [`VersionSet::includes`]. If `set` is empty, `self` is the mode state of `other`.
-    fn includes(&self, set: &VersionSet, other: &VersionSet) -> bool {
+    /// See [`VersionSet::subsumes_state`]. If `set` is empty, `self` is the mode state of `other`.
+    fn subsumes_state(&self, set: &VersionSet, other: &VersionSet) -> bool {
         set.vector.dominates(&other.vector)
     }
 
@@ -282,8 +282,8 @@ pub(crate) trait RecordRules {
         None
     }
 
-    fn compaction_kind(&self) -> RecordCompaction<'_> {
-        RecordCompaction::PruneVector
+    fn compaction_kind(&self) -> RecordCompactionKind<'_> {
+        RecordCompactionKind::PruneVector
     }
 
     /// True if compaction may have dropped all actors of some node from the version vector.
@@ -293,12 +293,12 @@ pub(crate) trait RecordRules {
 }
 
 /// Returns an `invalid_argument` error whose message is the bucket's name followed by `why`.
-pub(crate) fn bucket_error(bucket: &BucketInfo, why: &str) -> ErrorBody {
+pub(crate) fn invalid_for_bucket_error(bucket: &BucketInfo, why: &str) -> ErrorBody {
     invalid_argument_error(format!("bucket {:?} {why}", bucket.name))
 }
 
 /// Returns the error for a kind of update that the bucket's mode does not support.
-pub(super) fn unsupported_update(bucket: &BucketInfo, update: UpdateKind) -> ErrorBody {
+pub(super) fn unsupported_update_error(bucket: &BucketInfo, update: UpdateKind) -> ErrorBody {
     let why = match update {
         UpdateKind::Append | UpdateKind::Read | UpdateKind::Expire => {
             "is not strong, so it does not support append"
@@ -312,7 +312,7 @@ pub(super) fn unsupported_update(bucket: &BucketInfo, update: UpdateKind) -> Err
             "has a mode that does not support this kind of write"
         }
     };
-    bucket_error(bucket, why)
+    invalid_for_bucket_error(bucket, why)
 }
 
 /// Parses the decimal operand of an increment.

@@ -10,15 +10,17 @@ use std::{cmp::Ordering, mem};
 use quorate_wire::{BucketInfo, ErrorBody, UpdateKind, WriteRequest};
 
 use super::interface::{
-    BucketRules, PreReadRule, RecordRules, ReplicationProtocol, RetryHandling, TtlStart,
-    WriteEffect, WriteRules, bucket_error, unsupported_update,
+    BucketRules, PreReadRule, RecordModeBehavior, ReplicationProtocol, RetryHandling, TtlStart,
+    WriteCoordinationRules, WriteEffect, invalid_for_bucket_error, unsupported_update_error,
 };
 use crate::model::versions::{
     dot::Dot,
-    dot_allocation::{ApplyOutcome, DotAllocator, VersionWrite, apply_client_write},
+    dot_allocation::{ClientPutOrDelete, ClientWriteOutcome, DotAllocator, apply_client_write},
     hlc_timestamp::HlcTimestamp,
-    version_set::{DotCollision, ModeState, Sibling, SupersededOps, VersionSet, superseded_op},
-    write_checks::{Rejection, WriteChecks},
+    version_set::{
+        DotCollision, ModeState, Sibling, SupersededOps, VersionSet, superseded_op_entry,
+    },
+    write_checks::{Rejection, WriteConstraints},
 };
 
 pub(super) const BUCKET_RULES: BucketRules = BucketRules {
@@ -33,15 +35,15 @@ pub(super) const BUCKET_RULES: BucketRules = BucketRules {
 };
 
 /// Reading a majority first lets a write take a timestamp above all earlier writes, despite clock skew.
-pub(super) const OVERWRITE_RULES: WriteRules = WriteRules {
+pub(super) const OVERWRITE_RULES: WriteCoordinationRules = WriteCoordinationRules {
     pre_read: PreReadRule::IfStrictMajority,
-    ..WriteRules::PUT
+    ..WriteCoordinationRules::PUT
 };
 
 /// Apart from its merge, a last-write-wins record follows the default rules.
 pub(super) struct Lww;
 
-impl RecordRules for Lww {}
+impl RecordModeBehavior for Lww {}
 
 #[expect(
     clippy::wildcard_enum_match_arm,
@@ -53,11 +55,11 @@ fn effect_of_request(
 ) -> Result<WriteEffect, ErrorBody> {
     match request.update {
         UpdateKind::Set | UpdateKind::Add => Ok(WriteEffect::Overwrite),
-        UpdateKind::Renew => Err(bucket_error(
+        UpdateKind::Renew => Err(invalid_for_bucket_error(
             bucket,
             "is last-write-wins and does not support ttl renewals: put the value again with a ttl",
         )),
-        other => Err(unsupported_update(bucket, other)),
+        other => Err(unsupported_update_error(bucket, other)),
     }
 }
 
@@ -65,16 +67,16 @@ fn effect_of_request(
 pub(crate) fn put(
     local: Option<&VersionSet>,
     allocator: &mut DotAllocator,
-    write: VersionWrite,
-    checks: &WriteChecks,
-) -> Result<ApplyOutcome, Rejection> {
+    write: ClientPutOrDelete,
+    checks: &WriteConstraints,
+) -> Result<ClientWriteOutcome, Rejection> {
     checks.check_disk_and_precondition(local, &write)?;
     Ok(apply_client_write(local, allocator, write))
 }
 
-impl VersionWrite {
+impl ClientPutOrDelete {
     /// True if reapplying this write is harmless, because its timestamp is no later than its first attempt's.
-    pub(in crate::model::versions) fn is_idempotent(&self) -> bool {
+    pub(in crate::model::versions) fn is_safe_to_reapply(&self) -> bool {
         self.timestamp
             .is_some_and(|at| Some(at.unix_ms()) <= self.sent_ms)
     }
@@ -88,7 +90,7 @@ impl VersionWrite {
         local: &VersionSet,
     ) -> Option<HlcTimestamp> {
         let own = self.timestamp?;
-        let before = if self.retry.keeps_timestamp() {
+        let before = if self.retry.must_keep_timestamp() {
             self.context.timestamp
         } else {
             local.timestamp().max(self.context.timestamp)
@@ -99,15 +101,15 @@ impl VersionWrite {
 }
 
 /// Returns a version's rank: its timestamp, then its dot. The version with the greatest rank wins.
-const fn rank_of(timestamp: HlcTimestamp, dot: Dot) -> (HlcTimestamp, Dot) {
+const fn lww_rank_of_version(timestamp: HlcTimestamp, dot: Dot) -> (HlcTimestamp, Dot) {
     (timestamp, dot)
 }
 
 impl VersionSet {
     /// Returns the rank of the only version, or `None` if there is no version.
-    fn rank(&self) -> Option<(HlcTimestamp, Dot)> {
+    fn current_lww_rank(&self) -> Option<(HlcTimestamp, Dot)> {
         let (dot, _) = self.siblings.first()?;
-        Some(rank_of(self.timestamp()?, *dot))
+        Some(lww_rank_of_version(self.timestamp()?, *dot))
     }
 
     /// Adds a version under a new dot, and keeps the version with the greatest rank. The new version loses
@@ -121,12 +123,13 @@ impl VersionSet {
         let issued_ms = sibling.written_at_ms;
         self.vector.insert(dot);
         let mut losers = vec![(dot, sibling)];
-        if Some(rank_of(timestamp, dot)) > self.rank() {
+        if Some(lww_rank_of_version(timestamp, dot)) > self.current_lww_rank() {
             self.mode = ModeState::Lww { timestamp };
             mem::swap(&mut self.siblings, &mut losers);
         }
         for (_, loser) in &losers {
-            self.recent_ops.insert(superseded_op(loser, issued_ms));
+            self.recent_ops
+                .insert(superseded_op_entry(loser, issued_ms));
         }
         self.drop_live_op_from_recent();
         self.recent_ops.evict_oldest(self.last_write_ms());
@@ -142,8 +145,8 @@ impl VersionSet {
     /// Keeps the version with the greater rank, and adds the other one to `superseded`. Returns true if this
     /// version set's version changed.
     fn keep_latest(&mut self, other: &Self, superseded: &mut SupersededOps) -> bool {
-        let lost = |(_, loser): &(Dot, Sibling)| superseded_op(loser, loser.written_at_ms);
-        match self.rank().cmp(&other.rank()) {
+        let lost = |(_, loser): &(Dot, Sibling)| superseded_op_entry(loser, loser.written_at_ms);
+        match self.current_lww_rank().cmp(&other.current_lww_rank()) {
             Ordering::Less => {
                 superseded.extend(self.siblings.iter().map(lost));
                 self.siblings.clone_from(&other.siblings);

@@ -11,9 +11,9 @@ use bytes::Bytes;
 use super::siblings::{apply_checked_write, check_sibling_limits};
 use crate::model::versions::{
     dot::{Dot, OpId},
-    dot_allocation::{ApplyOutcome, DotAllocator, VersionWrite},
+    dot_allocation::{ClientPutOrDelete, ClientWriteOutcome, DotAllocator},
     version_set::{Sibling, VersionSet},
-    write_checks::{Rejection, WriteChecks},
+    write_checks::{Rejection, WriteConstraints},
 };
 
 /// The number of newest adds kept for each set member. Dropping an older add has a visible effect only if
@@ -24,9 +24,9 @@ const ADDS_PER_MEMBER_MAX: usize = 8;
 pub(crate) fn add(
     local: Option<&VersionSet>,
     allocator: &mut DotAllocator,
-    write: VersionWrite,
-    checks: &WriteChecks,
-) -> Result<ApplyOutcome, Rejection> {
+    write: ClientPutOrDelete,
+    checks: &WriteConstraints,
+) -> Result<ClientWriteOutcome, Rejection> {
     // The number of adds is bounded separately, so they do not count towards the sibling limit.
     checks.check_with_growth_limit(local, &write, |local| {
         check_sibling_limits(local, &write, checks, 0)
@@ -47,7 +47,7 @@ impl Sibling {
     }
 
     /// Orders adds by their first attempts, so that all coordinators agree on the oldest.
-    fn add_age_sort_key(&self) -> (u64, OpId) {
+    fn age_order_of_add(&self) -> (u64, OpId) {
         (self.op.first_sent_ms(self.written_at_ms), self.op)
     }
 }
@@ -58,7 +58,7 @@ impl VersionSet {
         let live = self.live_values(now_ms);
         let members = live.clone().filter(|(_, sibling)| sibling.is_set_member());
         let last = members
-            .max_by_key(|(_, sibling)| (sibling.expiry_or_max_ms(), sibling.add_age_sort_key()));
+            .max_by_key(|(_, sibling)| (sibling.expiry_or_max_ms(), sibling.age_order_of_add()));
         let last = last.map(|(dot, _)| dot);
         live.filter(move |(dot, sibling)| !sibling.is_set_member() || Some(*dot) == last)
     }
@@ -87,18 +87,18 @@ impl VersionSet {
     /// Returns a copy without the adds that `add` replaces: the oldest beyond the limit, and earlier ones
     /// that would outlive it. Returns `None` if there are none.
     #[must_use]
-    pub(crate) fn without_old_adds(&self, add: &VersionWrite) -> Option<Self> {
+    pub(crate) fn without_old_adds(&self, add: &ClientPutOrDelete) -> Option<Self> {
         let mut adds: Vec<_> = self
             .siblings
             .iter()
             .filter(|(_, existing)| existing.is_set_member())
             .collect();
-        adds.sort_by_key(|(_, existing)| Reverse(existing.add_age_sort_key()));
+        adds.sort_by_key(|(_, existing)| Reverse(existing.age_order_of_add()));
         let mut replaced = adds.split_off(adds.len().min(ADDS_PER_MEMBER_MAX - 1));
         // The latest add sets the member's TTL.
         replaced.extend(adds.into_iter().filter(|(_, existing)| {
             let is_earlier =
-                existing.add_age_sort_key() < (add.op.first_sent_ms(add.written_at_ms), add.op);
+                existing.age_order_of_add() < (add.op.first_sent_ms(add.written_at_ms), add.op);
             is_earlier
                 && add
                     .expires_at_ms

@@ -20,15 +20,17 @@ use bytes::Bytes;
 use quorate_wire::{BucketInfo, ErrorBody, UpdateKind, WriteBasis, WriteRequest};
 
 use super::interface::{
-    BucketRules, RecordRules, ReplicationProtocol, RetryHandling, TtlStart, WriteEffect,
-    unsupported_update,
+    BucketRules, RecordModeBehavior, ReplicationProtocol, RetryHandling, TtlStart, WriteEffect,
+    unsupported_update_error,
 };
 use crate::model::versions::{
     causal_context::Context,
     dot::{Dot, OpId},
-    dot_allocation::{ApplyOutcome, DotAllocator, VersionWrite, apply_client_write},
-    version_set::{DotCollision, ModeState, Sibling, SupersededOps, VersionSet, superseded_op},
-    write_checks::{Rejection, WriteChecks},
+    dot_allocation::{ClientPutOrDelete, ClientWriteOutcome, DotAllocator, apply_client_write},
+    version_set::{
+        DotCollision, ModeState, Sibling, SupersededOps, VersionSet, superseded_op_entry,
+    },
+    write_checks::{Rejection, WriteConstraints},
 };
 
 impl VersionSet {
@@ -38,7 +40,7 @@ impl VersionSet {
     /// A version survives if both sides have it. It also survives if the side without it has neither
     /// seen its dot nor superseded its operation. If several versions belong to one operation, the one
     /// with the lowest dot survives.
-    fn keep_concurrent(&mut self, other: &Self, superseded: &mut SupersededOps) -> bool {
+    fn keep_concurrent_versions(&mut self, other: &Self, superseded: &mut SupersededOps) -> bool {
         let renewals = self.renewed_versions_of_both(other);
         let mut new = Vec::new();
         let mut expired = false;
@@ -46,22 +48,24 @@ impl VersionSet {
             match self.index_of_dot(*dot) {
                 Some(at)
                     if their.is_expiry_tombstone()
-                        && their.expiry_rank() == self.siblings[at].1.expiry_rank() =>
+                        && their.expiry_merge_priority()
+                            == self.siblings[at].1.expiry_merge_priority() =>
                 {
                     expired |= self.siblings[at].1.value.take().is_some();
                 }
                 Some(_) => {}
-                None if self.has_superseded(*dot, their.op) => {
-                    superseded.push(superseded_op(their, their.written_at_ms));
+                None if self.has_superseded_version(*dot, their.op) => {
+                    superseded.push(superseded_op_entry(their, their.written_at_ms));
                 }
                 None => new.push((*dot, their.clone())),
             }
         }
         let before = self.siblings.len();
         self.siblings.retain(|(dot, ours)| {
-            let stays = other.index_of_dot(*dot).is_some() || !other.has_superseded(*dot, ours.op);
+            let stays =
+                other.index_of_dot(*dot).is_some() || !other.has_superseded_version(*dot, ours.op);
             if !stays {
-                superseded.push(superseded_op(ours, ours.written_at_ms));
+                superseded.push(superseded_op_entry(ours, ours.written_at_ms));
             }
             stays
         });
@@ -81,12 +85,12 @@ impl VersionSet {
 
     /// True if this state has superseded the version: its version vector covers `dot`, or it lists `op` as
     /// superseded. Call it only for a version that this state does not hold.
-    fn has_superseded(&self, dot: Dot, op: OpId) -> bool {
+    fn has_superseded_version(&self, dot: Dot, op: OpId) -> bool {
         self.vector.covers(dot) || self.recent_ops.contains(op.hash())
     }
 
     pub(super) fn merge_siblings(&mut self, other: &Self) -> Result<bool, DotCollision> {
-        let mut changed = self.merge_vectors_and_op_ids(other, Self::keep_concurrent)?;
+        let mut changed = self.merge_vectors_and_op_ids(other, Self::keep_concurrent_versions)?;
         changed |= self.merge_dedup_horizon(other);
         Ok(changed)
     }
@@ -117,7 +121,7 @@ impl VersionSet {
         let Context {
             vector, seen_ops, ..
         } = context;
-        let is_new = self.find_op(op) == Some(0)
+        let is_new = self.find_applied_op(op) == Some(0)
             && self.mode == ModeState::Siblings
             && seen_ops
                 .iter()
@@ -181,7 +185,7 @@ impl VersionSet {
             {
                 pruned
                     .recent_ops
-                    .insert(superseded_op(sibling, sibling.written_at_ms));
+                    .insert(superseded_op_entry(sibling, sibling.written_at_ms));
             }
         }
         Some(pruned)
@@ -229,7 +233,7 @@ pub(super) const BUCKET_RULES: BucketRules = BucketRules {
 /// A record with siblings follows the default rules.
 pub(super) struct Siblings;
 
-impl RecordRules for Siblings {}
+impl RecordModeBehavior for Siblings {}
 
 /// Limits on the number and total size of expired values that a coordinator keeps.
 #[derive(Clone, Copy, Debug)]
@@ -253,7 +257,7 @@ fn effect_of_request(
         UpdateKind::Set => Ok(WriteEffect::AddSibling),
         UpdateKind::Add => Ok(WriteEffect::AddSetMember),
         UpdateKind::Renew => Ok(WriteEffect::Renew),
-        other => Err(unsupported_update(bucket, other)),
+        other => Err(unsupported_update_error(bucket, other)),
     }
 }
 
@@ -261,9 +265,9 @@ fn effect_of_request(
 pub(crate) fn put(
     local: Option<&VersionSet>,
     allocator: &mut DotAllocator,
-    write: VersionWrite,
-    checks: &WriteChecks,
-) -> Result<ApplyOutcome, Rejection> {
+    write: ClientPutOrDelete,
+    checks: &WriteConstraints,
+) -> Result<ClientWriteOutcome, Rejection> {
     // A set member's adds count as one sibling, except against empty puts, which could otherwise pile up.
     let is_empty = write.value.as_ref().is_some_and(Bytes::is_empty);
     let members_max = if is_empty { usize::MAX } else { 1 };
@@ -277,9 +281,9 @@ pub(crate) fn put(
 pub(super) fn apply_checked_write(
     local: Option<&VersionSet>,
     allocator: &mut DotAllocator,
-    write: VersionWrite,
-    checks: &WriteChecks,
-) -> ApplyOutcome {
+    write: ClientPutOrDelete,
+    checks: &WriteConstraints,
+) -> ClientWriteOutcome {
     let limits = ExpiredValueLimits {
         count: checks.siblings_max,
         bytes: checks.siblings_bytes_max,
@@ -293,8 +297,8 @@ pub(super) fn apply_checked_write(
 /// At most `members_max` of the empty values (set adds) that the write does not replace are counted.
 pub(super) fn check_sibling_limits(
     local: &VersionSet,
-    write: &VersionWrite,
-    checks: &WriteChecks,
+    write: &ClientPutOrDelete,
+    checks: &WriteConstraints,
     members_max: usize,
 ) -> Result<(), Rejection> {
     let Some(bytes) = write.value.as_ref().map(Bytes::len) else {

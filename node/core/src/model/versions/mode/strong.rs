@@ -21,8 +21,8 @@ pub use self::state::{
     StrongState,
 };
 use super::interface::{
-    BucketRules, RecordRules, ReplicationProtocol, RetryHandling, TtlStart, bucket_error,
-    invalid_argument_error, parse_increment_amount,
+    BucketRules, RecordModeBehavior, ReplicationProtocol, RetryHandling, TtlStart,
+    invalid_argument_error, invalid_for_bucket_error, parse_increment_amount,
 };
 use crate::model::{
     json,
@@ -63,7 +63,7 @@ pub(crate) fn update_of_request(
             let (size, size_max) = (patch.len(), bucket.value_bytes_max as usize);
             if size > size_max {
                 let why = format!("accepts at most {size_max} bytes, not {size}");
-                return Err(bucket_error(bucket, &why).not_applied());
+                return Err(invalid_for_bucket_error(bucket, &why).not_applied());
             }
             apply::Update::Patch(Arc::new(json::parse(&patch)?))
         }
@@ -109,7 +109,7 @@ pub(crate) fn condition_of_request(
     })
 }
 
-impl RecordRules for StrongState {
+impl RecordModeBehavior for StrongState {
     fn recent_op_count(&self, _: &VersionSet) -> usize {
         self.ops.len() + self.writer_table.len()
     }
@@ -143,7 +143,7 @@ impl RecordRules for StrongState {
         delta
     }
 
-    fn includes(&self, set: &VersionSet, other: &VersionSet) -> bool {
+    fn subsumes_state(&self, set: &VersionSet, other: &VersionSet) -> bool {
         other.ballot() <= set.ballot()
     }
 

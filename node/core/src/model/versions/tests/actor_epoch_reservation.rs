@@ -36,7 +36,7 @@ proptest! {
             match step {
                 LeaseStep::AllocateEpochs(times) => {
                     for _ in 0..times {
-                        let Ok(epoch) = dot_allocator.allocate_epoch() else {
+                        let Ok(epoch) = dot_allocator.allocate_actor_epoch() else {
                             prop_assert!(dot_allocator.next_reserved_epochs_end().is_some());
                             break;
                         };
@@ -58,7 +58,7 @@ proptest! {
                     let start = requested.unwrap_or(durable);
                     durable = start + ACTOR_EPOCHS_PER_LEASE;
                     dot_allocator = DotAllocator::new(fixtures::uuid(1), start, durable);
-                    prop_assert!(last < dot_allocator.boot_epoch());
+                    prop_assert!(last < dot_allocator.first_epoch_of_process());
                 }
             }
         }
@@ -69,10 +69,10 @@ proptest! {
 fn epoch_lease_is_extended_when_80_percent_used() {
     let mut dot_allocator = fixtures::dot_allocator(1);
     for _ in 0..ACTOR_EPOCHS_PER_LEASE / 5 * 4 - 1 {
-        dot_allocator.allocate_epoch().unwrap();
+        dot_allocator.allocate_actor_epoch().unwrap();
     }
     assert_eq!(dot_allocator.next_reserved_epochs_end(), None);
-    dot_allocator.allocate_epoch().unwrap();
+    dot_allocator.allocate_actor_epoch().unwrap();
     assert_eq!(
         dot_allocator.next_reserved_epochs_end(),
         Some(1 + 2 * ACTOR_EPOCHS_PER_LEASE)

@@ -5,7 +5,7 @@ use proptest::prelude::*;
 
 use super::fixtures;
 use crate::{
-    model::versions::{BadContext, Context, ContextMacKey, OpId, SEEN_OPS_MAX},
+    model::versions::{Context, ContextMacKey, InvalidContextError, OpId, SEEN_OPS_MAX},
     storage::{BucketId, RecordKey},
 };
 use bytes::Bytes;
@@ -56,7 +56,7 @@ fn context_with_unknown_format_reports_version() {
         .to_vec();
     token[0] = 3;
     let rejected = secret().verify_and_decode(CLUSTER, &KEY, &token);
-    assert_eq!(rejected, Err(BadContext::UnknownFormat(3)));
+    assert_eq!(rejected, Err(InvalidContextError::UnknownFormat(3)));
 }
 
 proptest! {
@@ -81,13 +81,13 @@ proptest! {
         let elsewhere = u128::from(offset);
         let open =
             |cluster, bucket, key: &[u8]| secret().verify_and_decode(cluster, &key_in(bucket, key), &token);
-        prop_assert_eq!(open(CLUSTER, BUCKET, &other), Err(BadContext::OtherKey));
-        prop_assert_eq!(open(CLUSTER, BUCKET + offset, &key), Err(BadContext::NotAuthentic));
-        prop_assert_eq!(open(CLUSTER + elsewhere, BUCKET, &key), Err(BadContext::NotAuthentic));
+        prop_assert_eq!(open(CLUSTER, BUCKET, &other), Err(InvalidContextError::OtherKey));
+        prop_assert_eq!(open(CLUSTER, BUCKET + offset, &key), Err(InvalidContextError::NotAuthentic));
+        prop_assert_eq!(open(CLUSTER + elsewhere, BUCKET, &key), Err(InvalidContextError::NotAuthentic));
         let forger = ContextMacKey::new([43; 32]);
         let forged = forger.encode_with_mac(CLUSTER, &key_in(BUCKET, &key), &context);
         let rejected = secret().verify_and_decode(CLUSTER, &key_in(BUCKET, &key), &forged);
-        prop_assert_eq!(rejected, Err(BadContext::NotAuthentic));
+        prop_assert_eq!(rejected, Err(InvalidContextError::NotAuthentic));
     }
 
     #[test]

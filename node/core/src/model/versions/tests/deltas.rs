@@ -7,7 +7,7 @@ use crate::model::versions::{
     Delta, HlcTimestamp, RetryStatus, VersionSet, merge_remote_state,
     strong::{
         Ballot, Round,
-        apply::{Condition, NotARetryProof, StrongCommand, Update, VersionFloor, apply},
+        apply::{Condition, NotARetryProof, StrongCommand, Update, VersionNumberFloor, apply},
     },
 };
 
@@ -33,7 +33,10 @@ fn delta_omits_old_values_and_op_ids() {
         .siblings()
         .filter_map(|(_, s)| s.value.clone());
     assert_eq!(values.collect::<Vec<_>>(), ["", "four"]);
-    assert!(delta.partial.find_op(op(1)).is_none() && delta.partial.find_op(op(2)).is_some());
+    assert!(
+        delta.partial.find_applied_op(op(1)).is_none()
+            && delta.partial.find_applied_op(op(2)).is_some()
+    );
     assert_eq!(merged(Some(&three), &delta).as_ref(), Some(&four));
     assert_eq!(merged(Some(&four), &delta).as_ref(), Some(&four));
     assert_eq!(merged(Some(&two), &delta), None);
@@ -97,7 +100,7 @@ proptest! {
             let commands: Vec<_> = ids.by_ref().take(count).map(increment).collect();
             let ballot = Ballot { round: Round::lowest_with_sequence(1 << 32), n };
             let before = states.last().expect("there is an initial state");
-            let (next, _) = apply(before, ballot, VersionFloor::default(), &commands, NOW_MS);
+            let (next, _) = apply(before, ballot, VersionNumberFloor::default(), &commands, NOW_MS);
             let next = next.expect("an increment changes the key");
             let Delta { base, partial } = next.delta_since(before, &[]);
             prop_assert!(partial.recent_op_count() <= count);

@@ -3,8 +3,9 @@
 use super::fixtures::{NOW_MS, apply_write, dot_allocator, op, put, uuid, write};
 use crate::{
     model::versions::{
-        Actor, ApplyOutcome, Context, Dot, DotAllocator, NewActorRule, RECENT_MAX, RECENT_MIN,
-        RECENT_WINDOW_MS, RemoteMergeError, VersionSet, apply_client_write, merge_remote_state,
+        Actor, ClientWriteOutcome, Context, Dot, DotAllocator, NewActorReason, RECENT_WINDOW_MS,
+        RETAINED_OP_IDS_MAX, RETAINED_OP_IDS_MIN, RemoteMergeError, VersionSet, apply_client_write,
+        merge_remote_state,
     },
     storage::{
         RecordKey,
@@ -96,10 +97,14 @@ fn retry_at_same_coordinator_is_applied_once() {
     let mut a = dot_allocator(1);
     let one = put(None, &mut a, 1, &[], Some("one"));
     let retry = apply_client_write(Some(&one), &mut a, write(1, Some("one")));
-    assert_eq!(retry, ApplyOutcome::AlreadyApplied);
+    assert_eq!(retry, ClientWriteOutcome::AlreadyApplied);
     let two = put(Some(&one), &mut a, 2, &[&one], Some("two"));
     let late = apply_client_write(Some(&two), &mut a, write(1, Some("one")));
-    assert_eq!(late, ApplyOutcome::AlreadyApplied, "also when superseded");
+    assert_eq!(
+        late,
+        ClientWriteOutcome::AlreadyApplied,
+        "also when superseded"
+    );
 }
 
 #[test]
@@ -107,13 +112,13 @@ fn reused_op_id_is_rejected() {
     let mut a = dot_allocator(1);
     let one = put(None, &mut a, 1, &[], Some("one"));
     let other = apply_client_write(Some(&one), &mut a, write(1, Some("another")));
-    assert_eq!(other, ApplyOutcome::OpIdReused);
+    assert_eq!(other, ClientWriteOutcome::OpIdReused);
     let mut based = write(1, Some("one"));
     based.context = one.context();
     let elsewhere = apply_client_write(None, &mut dot_allocator(2), based);
     assert_eq!(
         elsewhere,
-        ApplyOutcome::OpIdReused,
+        ClientWriteOutcome::OpIdReused,
         "the context already contains this id"
     );
 }
@@ -194,7 +199,7 @@ fn absent_key_lost_writes_or_restart_start_new_actor() {
     let rule = |local: Option<&VersionSet>, dot_allocator: &mut DotAllocator, seen: &VersionSet| {
         let mut next = write(9, Some("nine"));
         next.context = seen.context();
-        let ApplyOutcome::NewVersion { rule, dot, .. } =
+        let ClientWriteOutcome::NewVersion { rule, dot, .. } =
             apply_client_write(local, dot_allocator, next)
         else {
             panic!("the write was not given a dot");
@@ -205,15 +210,15 @@ fn absent_key_lost_writes_or_restart_start_new_actor() {
     assert_eq!(rule(Some(&two), &mut first, &two), (None, 1, 3));
     assert_eq!(
         rule(None, &mut first, &none),
-        (Some(NewActorRule::Absent), 2, 1)
+        (Some(NewActorReason::Absent), 2, 1)
     );
     assert_eq!(
         rule(Some(&one), &mut first, &two),
-        (Some(NewActorRule::LostWrites), 3, 1)
+        (Some(NewActorReason::LostWrites), 3, 1)
     );
     let mut second = DotAllocator::new(uuid(1), 10_001, 20_001);
     let restarted = rule(Some(&two), &mut second, &two);
-    assert_eq!(restarted, (Some(NewActorRule::Restart), 10_001, 1));
+    assert_eq!(restarted, (Some(NewActorReason::Restart), 10_001, 1));
 }
 
 #[test]
@@ -238,7 +243,7 @@ fn receiving_own_lost_write_starts_new_actor() {
 fn exhausted_epoch_lease_rejects_writes_and_merges() {
     let mut empty = DotAllocator::new(uuid(1), 5, 5);
     let rejected = apply_client_write(None, &mut empty, write(1, Some("one")));
-    assert_eq!(rejected, ApplyOutcome::LeaseExhausted);
+    assert_eq!(rejected, ClientWriteOutcome::LeaseExhausted);
     let own = put(None, &mut dot_allocator(1), 1, &[], Some("one"));
     let rejected = merge_remote_state(None, own.clone(), &mut empty);
     assert!(matches!(rejected, Err(RemoteMergeError::LeaseExhausted(_))));
@@ -265,7 +270,10 @@ fn recent_op_ids_are_bounded_by_count_and_age() {
     let slow = overwritten(200, 1_000);
     // Each id counts as a separate writer, so the writer table keeps 30 more seconds of ids. Ids are evicted
     // only when the tail is flushed, so the current tail adds to the count.
-    assert!((RECENT_MIN + 30..RECENT_MIN + 30 + 64).contains(&slow.superseded_ops().count()));
+    assert!(
+        (RETAINED_OP_IDS_MIN + 30..RETAINED_OP_IDS_MIN + 30 + 64)
+            .contains(&slow.superseded_ops().count())
+    );
     let burst = overwritten(200, 10);
     assert_eq!(
         burst.superseded_ops().count(),
@@ -273,9 +281,9 @@ fn recent_op_ids_are_bounded_by_count_and_age() {
         "all within ten seconds"
     );
     let flood = overwritten(5_700, 1);
-    let most = RECENT_MAX + crate::model::versions::WRITERS_MAX;
+    let most = RETAINED_OP_IDS_MAX + crate::model::versions::WRITERS_MAX;
     assert!((most..most + 512).contains(&flood.superseded_ops().count()));
-    assert!(flood.find_op(op(5_698)).is_some());
+    assert!(flood.find_applied_op(op(5_698)).is_some());
     assert!(burst.dedup_horizon_ms() == 0 && flood.dedup_horizon_ms() != 0);
 }
 
@@ -286,7 +294,7 @@ fn superseded_op_ids_expire_after_15_minutes() {
     late.now_ms += 1_000 + RECENT_WINDOW_MS;
     let current = apply_write(Some(&current), &mut dot_allocator(1), late);
     assert_eq!(current.superseded_ops().count(), 0);
-    assert!(current.find_op(op(2)).is_some(), "still live");
+    assert!(current.find_applied_op(op(2)).is_some(), "still live");
 }
 
 #[test]
@@ -302,7 +310,7 @@ fn lagging_replica_converges_to_same_op_id_segment() {
     let mut behind = overwritten(100, 1_000);
     let mut current = overwritten(150, 1_000);
     behind.merge(&current).expect("no dot is reused");
-    assert!((86..149).all(|id| behind.find_op(op(id)).is_some()));
+    assert!((86..149).all(|id| behind.find_applied_op(op(id)).is_some()));
     let mut dot_allocator = dot_allocator(2);
     for id in 150..200 {
         let mut next = write(id, Some("v"));
@@ -333,12 +341,12 @@ fn retry_older_than_dedup_horizon_is_rejected() {
     let mut old = write(5, Some("v"));
     old.sent_ms = Some(old.written_at_ms + 5_000);
     let outcome = apply_client_write(Some(&current), &mut dot_allocator(2), old.clone());
-    assert_eq!(outcome, ApplyOutcome::TooOld);
+    assert_eq!(outcome, ClientWriteOutcome::TooOld);
     old.op = op(1_000);
     old.sent_ms = Some(old.written_at_ms + 190_000);
     let outcome = apply_client_write(Some(&current), &mut dot_allocator(2), old);
     assert!(
-        matches!(outcome, ApplyOutcome::NewVersion { .. }),
+        matches!(outcome, ClientWriteOutcome::NewVersion { .. }),
         "a write after the horizon cannot be a forgotten retry"
     );
 }
@@ -358,7 +366,7 @@ fn unconfirmed_fast_clock_evicts_no_op_ids() {
     }
     for state in [current, other] {
         assert_eq!(state.dedup_horizon_ms(), 0);
-        assert!((0..200).all(|id| state.find_op(op(id)).is_some()));
+        assert!((0..200).all(|id| state.find_applied_op(op(id)).is_some()));
     }
 }
 
@@ -378,10 +386,10 @@ fn retry_of_superseded_write_records_replaced_op_ids() {
     let second = put(Some(&first), &mut there, 2, &[&first], Some("second"));
     // On the other side of a network partition, a client replaces the second write.
     let mut here = put(None, &mut dot_allocator(2), 3, &[&second], Some("third"));
-    assert_eq!(here.find_op(op(1)), None);
+    assert_eq!(here.find_applied_op(op(1)), None);
     let reused = here.context();
     assert!(!here.record_replaced_ops(op(2), &reused, NOW_MS, NOW_MS));
     assert!(here.record_replaced_ops(op(2), &first.context(), NOW_MS, NOW_MS));
     let late = apply_client_write(Some(&here), &mut dot_allocator(2), write(1, Some("first")));
-    assert_eq!(late, ApplyOutcome::AlreadyApplied);
+    assert_eq!(late, ClientWriteOutcome::AlreadyApplied);
 }

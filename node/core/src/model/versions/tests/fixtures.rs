@@ -7,8 +7,8 @@ use proptest::prelude::*;
 use quorate_ring::NodeUuid;
 
 use crate::model::versions::{
-    Actor, ApplyOutcome, Context, Dot, DotAllocator, ModeState, OpHash, OpId, RecentOp, RecentOps,
-    RetryStatus, Sibling, VersionSet, VersionVector, VersionWrite, apply_client_write,
+    Actor, ClientPutOrDelete, ClientWriteOutcome, Context, Dot, DotAllocator, ModeState, OpHash,
+    OpId, RecentOp, RecentOps, RetryStatus, Sibling, VersionSet, VersionVector, apply_client_write,
 };
 
 /// The time of all test writes, in Unix milliseconds.
@@ -39,12 +39,12 @@ pub(crate) fn numbered_op(writer: u64, number: u16) -> OpId {
 }
 
 /// A blind write whose request hash depends on its value.
-pub(crate) fn write(id: u128, value: Option<&str>) -> VersionWrite {
+pub(crate) fn write(id: u128, value: Option<&str>) -> ClientPutOrDelete {
     let value = value.map(|text| Bytes::copy_from_slice(text.as_bytes()));
     // Some values have a type, so that the tests of merges and deltas have both kinds.
     let typed = value.as_ref().filter(|value| value.len() == 3);
     let content_type = typed.map(|_| "text/plain".parse().unwrap());
-    VersionWrite {
+    ClientPutOrDelete {
         op: op(id),
         request_hash: value.as_ref().map_or(1, |value| 2 + value.len() as u64),
         context: Context::default(),
@@ -63,9 +63,9 @@ pub(crate) fn write(id: u128, value: Option<&str>) -> VersionWrite {
 pub(crate) fn apply_write(
     local: Option<&VersionSet>,
     dot_allocator: &mut DotAllocator,
-    write: VersionWrite,
+    write: ClientPutOrDelete,
 ) -> VersionSet {
-    let ApplyOutcome::NewVersion { version_set, .. } =
+    let ClientWriteOutcome::NewVersion { version_set, .. } =
         apply_client_write(local, dot_allocator, write)
     else {
         panic!("the write was not given a dot");

@@ -257,6 +257,6 @@ fn lww_retried_write_merges_to_one_valid_version() {
     let outcome = apply_client_write(Some(&replaced), &mut one, timestamped(1, 40));
     assert_eq!(
         outcome,
-        crate::model::versions::ApplyOutcome::AlreadyApplied
+        crate::model::versions::ClientWriteOutcome::AlreadyApplied
     );
 }

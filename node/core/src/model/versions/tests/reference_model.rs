@@ -11,8 +11,8 @@ use proptest::prelude::*;
 
 use super::fixtures;
 use crate::model::versions::{
-    ACTOR_EPOCHS_PER_LEASE, ApplyOutcome, Context, Delta, DotAllocator, OpId, Sibling, VersionSet,
-    apply_client_write, merge_remote_state,
+    ACTOR_EPOCHS_PER_LEASE, ClientWriteOutcome, Context, Delta, DotAllocator, OpId, Sibling,
+    VersionSet, apply_client_write, merge_remote_state,
 };
 
 pub(super) const REPLICAS: usize = 3;
@@ -129,7 +129,8 @@ impl CausalModel {
                 self.seen_ops[replica].clear();
             }
             HistoryStep::Restart { replica } => {
-                let start = self.allocators[replica].boot_epoch() + ACTOR_EPOCHS_PER_LEASE;
+                let start =
+                    self.allocators[replica].first_epoch_of_process() + ACTOR_EPOCHS_PER_LEASE;
                 let uuid = self.allocators[replica].uuid();
                 self.allocators[replica] =
                     DotAllocator::new(uuid, start, start + ACTOR_EPOCHS_PER_LEASE);
@@ -166,7 +167,7 @@ impl CausalModel {
         write.context = context.clone();
         let local = self.states[replica].as_ref();
         match apply_client_write(local, &mut self.allocators[replica], write) {
-            ApplyOutcome::NewVersion { version_set, .. } => {
+            ClientWriteOutcome::NewVersion { version_set, .. } => {
                 self.seen_ops[replica].extend(past);
                 self.seen_ops[replica].insert(op);
                 if let Some(before) = local {
@@ -176,13 +177,15 @@ impl CausalModel {
                 }
                 self.states[replica] = Some(version_set);
             }
-            ApplyOutcome::AlreadyApplied => {
+            ClientWriteOutcome::AlreadyApplied => {
                 let stored = self.states[replica]
                     .as_mut()
                     .expect("it knows the operation");
                 stored.record_replaced_ops(op, &context, fixtures::NOW_MS, fixtures::NOW_MS);
             }
-            ApplyOutcome::OpIdReused | ApplyOutcome::TooOld | ApplyOutcome::LeaseExhausted => {
+            ClientWriteOutcome::OpIdReused
+            | ClientWriteOutcome::TooOld
+            | ClientWriteOutcome::LeaseExhausted => {
                 unreachable!("the model generates only valid writes")
             }
         }
@@ -193,7 +196,7 @@ impl CausalModel {
         let write = fixtures::write(op.id, Some("another value"));
         let local = self.states[replica].as_ref();
         let outcome = apply_client_write(local, &mut self.allocators[replica], write);
-        if let ApplyOutcome::NewVersion { version_set, .. } = outcome {
+        if let ClientWriteOutcome::NewVersion { version_set, .. } = outcome {
             self.states[replica] = Some(version_set);
         }
     }

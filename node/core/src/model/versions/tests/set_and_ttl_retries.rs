@@ -4,7 +4,7 @@ use proptest::prelude::*;
 
 use super::fixtures::{self, NOW_MS, apply_write, dot_allocator, put};
 use crate::model::versions::{
-    ApplyOutcome, DotAllocator, VersionSet, VersionWrite, apply_client_write,
+    ClientPutOrDelete, ClientWriteOutcome, DotAllocator, VersionSet, apply_client_write,
 };
 
 /// Merges two states, and checks that the reverse order and a digest merge give the same result.
@@ -56,7 +56,7 @@ fn renew(
 ) -> VersionSet {
     let mut write = fixtures::write(id, None);
     write.expires_at_ms = Some(end_ms);
-    let ApplyOutcome::NewVersion {
+    let ClientWriteOutcome::NewVersion {
         dot,
         mut version_set,
         ..
@@ -118,18 +118,18 @@ fn set_add_keeps_existing_value() {
 #[test]
 fn reused_op_id_is_detected_by_request_hash() {
     let mut dot_allocator = dot_allocator(1);
-    let write = |request_hash| VersionWrite {
+    let write = |request_hash| ClientPutOrDelete {
         request_hash,
         ..fixtures::write(1, Some("open"))
     };
     let state = apply_write(None, &mut dot_allocator, write(7));
     assert!(matches!(
         apply_client_write(Some(&state), &mut dot_allocator, write(7)),
-        ApplyOutcome::AlreadyApplied
+        ClientWriteOutcome::AlreadyApplied
     ));
     assert!(matches!(
         apply_client_write(Some(&state), &mut dot_allocator, write(8)),
-        ApplyOutcome::OpIdReused
+        ClientWriteOutcome::OpIdReused
     ));
 }
 
@@ -152,10 +152,10 @@ fn late_retries_of_removed_adds_keep_newer_add() {
 fn write_replaces_concurrently_renewed_version() {
     let read = expiring_value(&mut dot_allocator(1));
     let renewed = renew(&read, &mut dot_allocator(2), 2, NOW_MS + 9);
-    assert!(!read.includes(&renewed));
+    assert!(!read.subsumes_state(&renewed));
     assert_ne!(
-        read.context_at(NOW_MS).values_hash,
-        renewed.context_at(NOW_MS).values_hash
+        read.context_at_time(NOW_MS).values_hash,
+        renewed.context_at_time(NOW_MS).values_hash
     );
     for (value, left) in [(None, vec![]), (Some("other"), vec![None])] {
         let replaced = put(Some(&read), &mut dot_allocator(3), 3, &[&read], value);

@@ -3,7 +3,7 @@
 use quorate_wire::{BucketInfo, Mode, UpdateKind, WriteRequest};
 
 use crate::model::versions::{
-    counter::{IncrementArgs, TtlWindowEnd, WindowLifetime},
+    counter::{IncrementArgs, TtlWindowEnd, TtlWindowLifetime},
     mode::{self, ReplicationProtocol, WriteEffect},
 };
 
@@ -11,7 +11,7 @@ use crate::model::versions::{
 fn bucket_modes_reject_unsupported_updates_with_reason() {
     let add_five = WriteEffect::Increment(IncrementArgs {
         amount: 5,
-        lifetime: WindowLifetime::Until(TtlWindowEnd::NEVER_EXPIRES),
+        lifetime: TtlWindowLifetime::Until(TtlWindowEnd::NEVER_EXPIRES),
     });
     for (mode, update, expected) in [
         (Mode::Siblings, UpdateKind::Set, Ok(WriteEffect::AddSibling)),

@@ -138,7 +138,7 @@ fn repeated_blind_deletes_leave_one_tombstone() {
             .expect("a tombstone");
         state = put(Some(&pruned), &mut dot_allocator, id, &[], None);
         assert_eq!(state.siblings().len(), 1);
-        assert!(state.find_op(super::fixtures::op(id - 1)).is_some());
+        assert!(state.find_applied_op(super::fixtures::op(id - 1)).is_some());
     }
 }
 

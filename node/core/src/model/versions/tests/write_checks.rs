@@ -4,29 +4,29 @@ use quorate_wire::Limit;
 
 use super::fixtures::{apply_write, dot_allocator, put, write};
 use crate::model::versions::{
-    ApplyOutcome, DotAllocator, HlcTimestamp, Precondition, Rejection, VersionSet, VersionWrite,
-    WriteChecks,
+    ClientPutOrDelete, ClientWriteOutcome, DotAllocator, HlcTimestamp, Precondition, Rejection,
+    VersionSet, WriteConstraints,
     mode::{lww, or_set, siblings},
 };
 
 type ApplyFn = fn(
     Option<&VersionSet>,
     &mut DotAllocator,
-    VersionWrite,
-    &WriteChecks,
-) -> Result<ApplyOutcome, Rejection>;
+    ClientPutOrDelete,
+    &WriteConstraints,
+) -> Result<ClientWriteOutcome, Rejection>;
 
 struct TestWrite {
     apply: ApplyFn,
-    write: VersionWrite,
-    checks: WriteChecks,
+    write: ClientPutOrDelete,
+    checks: WriteConstraints,
 }
 
 fn test_write(id: u128, value: Option<&str>, disk_low: bool, siblings_max: usize) -> TestWrite {
     TestWrite {
         apply: siblings::put,
         write: write(id, value),
-        checks: WriteChecks {
+        checks: WriteConstraints {
             precondition: Precondition::None,
             disk_low,
             siblings_max,
@@ -163,7 +163,7 @@ fn if_match_fails_if_value_expired_since_read() {
         ] {
             let mut next = test_write(3, Some("tea"), false, 100);
             next.checks.precondition = Precondition::Match;
-            next.write.context = state.context_at(read_ms);
+            next.write.context = state.context_at_time(read_ms);
             next.write.now_ms = now_ms;
             let mut state = state.clone();
             assert_eq!(check(Some(&state), &next), outcome);
@@ -177,7 +177,7 @@ fn if_match_fails_if_value_expired_since_read() {
 fn update_keeps_latest_renewal_even_on_stale_replica() {
     let apply = |apply: ApplyFn, local: &VersionSet, read: &VersionSet, id: u8, end_ms| {
         let mut next = test_write(id.into(), Some("tea"), false, 100);
-        next.write.context = read.context_at(next.write.now_ms);
+        next.write.context = read.context_at_time(next.write.now_ms);
         next.write.expires_at_ms = Some(end_ms);
         let result = apply(
             Some(local),
@@ -185,7 +185,7 @@ fn update_keeps_latest_renewal_even_on_stale_replica() {
             next.write,
             &next.checks,
         );
-        let Ok(ApplyOutcome::NewVersion { version_set, .. }) = result else {
+        let Ok(ClientWriteOutcome::NewVersion { version_set, .. }) = result else {
             panic!("{result:?}");
         };
         version_set

@@ -22,12 +22,12 @@ use crate::model::versions::{
 
 /// A key keeps at least this many ids of superseded operations, the newest ones, until they are older
 /// than [`RECENT_WINDOW_MS`].
-pub const RECENT_MIN: usize = 64;
+pub const RETAINED_OP_IDS_MIN: usize = 64;
 
 /// A flush keeps at most this many ids of superseded operations, besides the writer table.
-pub const RECENT_MAX: usize = 1_024;
+pub const RETAINED_OP_IDS_MAX: usize = 1_024;
 
-/// A key keeps more than [`RECENT_MIN`] operation ids only if they are at most this many milliseconds
+/// A key keeps more than [`RETAINED_OP_IDS_MIN`] operation ids only if they are at most this many milliseconds
 /// older than the newest. A request that the client has retried at another node may still be in transit
 /// for that long.
 pub const EXTRA_IDS_RETENTION_MS: u64 = 10_000;
@@ -123,7 +123,7 @@ impl RecentOps {
 
     /// True if `target`, which is not in the list, may have been evicted from it.
     pub(crate) fn may_have_evicted(&self, target: TimestampedOp) -> bool {
-        let in_segment = self.segment.iter_from(target.op);
+        let in_segment = self.segment.iter_from_hash(target.op);
         let later = in_segment.take_while(|entry| entry.op.is_later_of_same_writer(target.op));
         let mut entry = later.chain(self.tail.iter().copied());
         target.at_ms <= self.dedup_horizon_ms
@@ -134,7 +134,7 @@ impl RecentOps {
     pub(crate) fn remove(&mut self, op: OpHash) -> bool {
         let is_listed = self.contains(op);
         if self.segment.find(op).is_some() {
-            self.unpack_segment();
+            self.move_segment_into_tail();
         }
         self.tail.retain(|entry| entry.op != op);
         is_listed
@@ -158,7 +158,7 @@ impl RecentOps {
         let since = now_ms.saturating_sub(RECENT_WINDOW_MS);
         let times = self.segment.time_range_ms();
         if times.is_some_and(|(oldest, _)| oldest.saturating_add(SEGMENT_GRACE_MS) < since) {
-            self.unpack_segment();
+            self.move_segment_into_tail();
         }
         let forgotten = self.tail.extract_if(.., |entry| entry.at_ms < since);
         self.dedup_horizon_ms =
@@ -226,7 +226,7 @@ impl RecentOps {
         let young = ops.iter().filter(|entry| since <= entry.at_ms).count();
         let excess = ops
             .len()
-            .saturating_sub(young.clamp(RECENT_MIN, RECENT_MAX));
+            .saturating_sub(young.clamp(RETAINED_OP_IDS_MIN, RETAINED_OP_IDS_MAX));
         let mut evicted_ms = 0;
         if excess > 0 {
             let mut ages: Vec<_> = ops.iter().map(RecentOp::timestamped_op).collect();
@@ -261,7 +261,7 @@ impl RecentOps {
     }
 
     /// Moves the ids of the segment into the tail.
-    fn unpack_segment(&mut self) {
+    fn move_segment_into_tail(&mut self) {
         self.tail = self.iter().collect();
         self.segment = OpIdSegment::default();
     }

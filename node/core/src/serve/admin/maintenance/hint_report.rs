@@ -7,7 +7,7 @@ use crate::{
     runtime::{context::Cx, scatter_gather::Gather},
 };
 
-pub(super) fn report(cx: &Cx<'_>, responses: &Gather<CountHints>) -> Response {
+pub(super) fn build_hints_report(cx: &Cx<'_>, responses: &Gather<CountHints>) -> Response {
     let mut reply = HintsReport::default();
     for node in responses.called_nodes() {
         let holder = cx.cluster.node_name(node);

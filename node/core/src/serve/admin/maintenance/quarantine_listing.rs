@@ -11,7 +11,7 @@ use crate::{
         maintenance::QUARANTINE_ITEMS_MAX,
         range_read::{EpochFence, PageRejection, RangePage, RangeReadPurpose, ReadRange},
     },
-    model::key::successor,
+    model::key::next_store_key,
     runtime::context::Cx,
     serve::fill_salvage_versions,
     storage::{
@@ -33,7 +33,7 @@ pub(super) fn page_request(start: Bytes) -> ReadRange {
     }
 }
 
-pub(super) fn report(
+pub(super) fn build_listing_response(
     cx: &Cx<'_>,
     page: &Result<RangePage, PageRejection>,
 ) -> Option<MaintenanceReply> {
@@ -48,7 +48,7 @@ pub(super) fn report(
         rows: stored
             .filter_map(|stored| quarantine_row(cx, &stored.key, &stored.record))
             .collect(),
-        next: page.last_key.as_deref().map(successor),
+        next: page.last_key.as_deref().map(next_store_key),
     }))
 }
 
@@ -71,7 +71,7 @@ fn quarantine_row(cx: &Cx<'_>, store_key: &Bytes, value: &Bytes) -> Option<Quara
         corrupt: true,
         ..QuarantineRow::default()
     };
-    if let Some((why, record)) = stale_record_quarantine::decode_value(value) {
+    if let Some((why, record)) = stale_record_quarantine::decode_reason_and_record(value) {
         row.reason = Some(why);
         if let Ok(record) = format::decode(&quarantined.key, &record) {
             fill_salvage_versions(&mut row, &record.version_set, cx.cluster_time_ms()?);

@@ -2,7 +2,7 @@
 //!
 //! Each node reports for itself; an unresponsive node counts as not synchronised. The Merkle root hashes
 //! of two nodes are taken at slightly different moments, so they may differ during writes although
-//! nothing is wrong. `quorate_wire::ConvergenceWait` draws a conclusion from several replies.
+//! nothing is wrong. `quorate_wire::ConvergenceTracker` draws a conclusion from several replies.
 
 use quorate_ring::{NodeId, Placement};
 use quorate_wire::{MaintenanceReply, PairStatus, RepairReport, Response};
@@ -14,10 +14,10 @@ use crate::{
 };
 
 /// Maximum number of reasons that a reply gives for replicas not being in sync.
-const REASONS_MAX: usize = 20;
+const OUT_OF_SYNC_REASONS_MAX: usize = 20;
 
 /// Builds the report. If `placement` is given, it covers only the buckets with that placement.
-pub(super) fn report(
+pub(super) fn build_sync_report(
     cx: &Cx<'_>,
     responses: &Gather<AskRoots>,
     placement: Option<Placement>,
@@ -49,17 +49,17 @@ pub(super) fn report(
         }
         for pair in &roots.pairs {
             if placement.is_none_or(|only| only == pair.placement) {
-                add_pair_report(cx, node, pair, roots.repair_seq, responses, &mut reply);
+                add_replica_pair_report(cx, node, pair, roots.repair_seq, responses, &mut reply);
             }
         }
     }
     reply.converged = reply.reasons.is_empty();
-    reply.reasons.truncate(REASONS_MAX);
+    reply.reasons.truncate(OUT_OF_SYNC_REASONS_MAX);
     Response::Maintenance(MaintenanceReply::Repair(reply))
 }
 
 /// Adds `node`'s report on one pair of replicas to the reply.
-fn add_pair_report(
+fn add_replica_pair_report(
     cx: &Cx<'_>,
     node: NodeId,
     pair: &PeerSyncReport,

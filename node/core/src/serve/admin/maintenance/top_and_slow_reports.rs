@@ -11,13 +11,17 @@ use crate::{
     runtime::{context::Cx, scatter_gather::Gather},
 };
 
-pub(super) fn report_top(cx: &Cx<'_>, responses: &Gather<AskTopKeys>) -> Response {
+pub(super) fn report_top_keys(cx: &Cx<'_>, responses: &Gather<AskTopKeys>) -> Response {
     let reports: Vec<_> = responses.responses().map(|(_, report)| report).collect();
     let report = top_keys::merge_node_reports(&reports, unresponsive_nodes(cx, responses));
     Response::Maintenance(MaintenanceReply::Top(Box::new(report)))
 }
 
-pub(super) fn report_slow(cx: &Cx<'_>, responses: &Gather<AskSlowLog>, limit: u32) -> Response {
+pub(super) fn report_slow_requests(
+    cx: &Cx<'_>,
+    responses: &Gather<AskSlowLog>,
+    limit: u32,
+) -> Response {
     let requests: Vec<_> = responses
         .responses()
         .flat_map(|(_, requests)| requests)
@@ -29,7 +33,7 @@ pub(super) fn report_slow(cx: &Cx<'_>, responses: &Gather<AskSlowLog>, limit: u3
 }
 
 fn unresponsive_nodes<C: Call>(cx: &Cx<'_>, responses: &Gather<C>) -> Vec<String> {
-    let mut names = cx.cluster.node_names(responses.pending());
+    let mut names = cx.cluster.node_names(responses.pending_nodes());
     names.sort_unstable();
     names
 }

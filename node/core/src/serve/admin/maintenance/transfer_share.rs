@@ -70,5 +70,5 @@ pub(crate) fn apply_and_persist_share(
 ) {
     cx.governor.transfer_share = share;
     cx.out
-        .persist(vec![store_transfer_share(share)], continuation);
+        .persist_node_state(vec![store_transfer_share(share)], continuation);
 }

@@ -15,7 +15,7 @@ use quorate_wire::{Defect, MaintenanceReply, ReplicaDifference, Response, Verify
 
 use crate::{
     message::range_read::{EpochFence, PageExtra, RangePage, RangeReadPurpose, ReadRange, Row},
-    model::key::successor,
+    model::key::next_store_key,
     replica::OpHandle,
     runtime::{
         context::{Cx, Origin},
@@ -42,12 +42,12 @@ const PAGE_ROWS: usize = 128;
 
 /// The problems that `verify` has found with one key, and each node's copy of that key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct KeyFinding {
+struct KeyDefects {
     defects: Vec<(NodeId, Defect)>,
     copies: Vec<(NodeId, Row)>,
 }
 
-type Findings = BTreeMap<RecordKey, KeyFinding>;
+type Findings = BTreeMap<RecordKey, KeyDefects>;
 
 #[derive(Debug)]
 pub(crate) struct VerifyOp {
@@ -98,11 +98,11 @@ impl VerifyOp {
             phase_end: deadline,
             deadline,
         };
-        op.begin_round(cx);
+        op.request_replica_pages(cx);
         op
     }
 
-    fn begin_round(&mut self, cx: &mut Cx<'_>) {
+    fn request_replica_pages(&mut self, cx: &mut Cx<'_>) {
         self.round += 1;
         self.is_paused = false;
         self.phase_end = cx.now.mono + cx.limits.status_wait * SEND_ATTEMPTS;
@@ -113,18 +113,18 @@ impl VerifyOp {
         self.pages
             .call_all(cx, self.nodes.iter().copied(), &request);
         self.pages
-            .set_timer(cx, ResendTimer::fixed_interval(cx.limits.status_wait));
+            .start_resend_timer(cx, ResendTimer::fixed_interval(cx.limits.status_wait));
     }
 
     /// Compares the pages that have arrived. Replies if nothing is wrong or this was the last round.
-    fn end_round(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn compare_replica_pages(&mut self, cx: &mut Cx<'_>) -> Flow {
         let unresponsive = self
             .nodes
             .extract_if(.., |node| !self.pages.has_responded(*node));
         self.down.extend(unresponsive);
         let merged = MergedPages::from_pages(self.pages.responses(), ScanOrder::Ascending);
         if let Some(stop) = &merged.last_key {
-            self.keys.end_before(successor(stop));
+            self.keys.truncate_before_key(next_store_key(stop));
         }
         let mut findings = self.find_defective_keys(cx, &merged);
         let found = findings.len();
@@ -137,7 +137,7 @@ impl VerifyOp {
             let verified = VerifyPage {
                 records: merged.rows.len() as u64,
                 changing_keys: (found - self.stable_findings.len()) as u64,
-                ..self.report(cx)
+                ..self.build_verify_page(cx)
             };
             let reply = MaintenanceReply::Verify(Box::new(verified));
             return cx.finish_with(self.origin, Response::Maintenance(reply));
@@ -156,7 +156,7 @@ impl VerifyOp {
                 .iter()
                 .map(|&(node, row)| (node, row.clone()))
                 .collect();
-            (!defects.is_empty()).then_some((key, KeyFinding { defects, copies }))
+            (!defects.is_empty()).then_some((key, KeyDefects { defects, copies }))
         });
         findings.collect()
     }
@@ -226,7 +226,7 @@ impl VerifyOp {
         defects
     }
 
-    fn report(&self, cx: &Cx<'_>) -> VerifyPage {
+    fn build_verify_page(&self, cx: &Cx<'_>) -> VerifyPage {
         let mut verified = VerifyPage {
             next: (!self.keys.end.is_empty()).then(|| self.keys.end.clone()),
             unresponsive: cx.cluster.node_names(self.down.iter().copied()),
@@ -271,17 +271,19 @@ impl Operation for VerifyOp {
     fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
         match input {
             Input::Reply(reply) => {
-                if let Some((node, Ok(page))) = self.pages.accept_reply(cx, reply) {
+                if let Some((node, Ok(page))) = self.pages.unpack_awaited_reply(cx, reply) {
                     self.pages.record_response(node, page);
                     if self.pages.is_complete() {
-                        return self.end_round(cx);
+                        return self.compare_replica_pages(cx);
                     }
                 }
             }
-            Input::Timeout if self.deadline <= cx.now.mono => return self.end_round(cx),
+            Input::Timeout if self.deadline <= cx.now.mono => {
+                return self.compare_replica_pages(cx);
+            }
             Input::Timeout if cx.now.mono < self.phase_end => self.pages.resend_if_due(cx),
-            Input::Timeout if self.is_paused => self.begin_round(cx),
-            Input::Timeout => return self.end_round(cx),
+            Input::Timeout if self.is_paused => self.request_replica_pages(cx),
+            Input::Timeout => return self.compare_replica_pages(cx),
             Input::Notice(_) | Input::Cancel | Input::ConfigChanged | Input::GcEpochRaised => {}
         }
         self.wait_for_next_timeout()

@@ -87,7 +87,7 @@ impl ReadOp {
         }
         missing.sort_by_key(|(node, _)| {
             (
-                !cx.cluster.reaches(*node),
+                !cx.cluster.can_reach(*node),
                 cx.latencies.expected_latency(*node),
             )
         });

@@ -23,12 +23,12 @@ use crate::{
 
 impl ReadOp {
     /// True if a node is unreachable, has timed out, or sent a response that does not count for the quorum.
-    pub(super) fn is_unavailable(&self, cx: &Cx<'_>, node: NodeId) -> bool {
+    pub(super) fn is_node_unavailable(&self, cx: &Cx<'_>, node: NodeId) -> bool {
         match self.calls.response(node) {
             Some(FetchResult::Copy { counts, .. }) => !counts,
             Some(FetchResult::Failed) => false,
             None if self.calls.was_called(node) && self.fallback_at <= cx.now.mono => true,
-            None => !cx.cluster.reaches(node),
+            None => !cx.cluster.can_reach(node),
         }
     }
 
@@ -40,7 +40,8 @@ impl ReadOp {
         }
         // A replica listed in `fallbacks` has responded, but its data is not trusted. Treat it as
         // unavailable; its response counts as a fallback's.
-        let is_replaceable = |node| self.fallbacks.contains(&node) || self.is_unavailable(cx, node);
+        let is_replaceable =
+            |node| self.fallbacks.contains(&node) || self.is_node_unavailable(cx, node);
         let replaceable = self
             .quorum
             .voters()
@@ -83,7 +84,7 @@ impl ReadOp {
             .filter(|node| self.counts_as_replica(*node) && !holders.contains(node))
             .collect();
         let may_hold =
-            |node| holders.contains(&node) || !full.contains(&node) && cx.cluster.reaches(node);
+            |node| holders.contains(&node) || !full.contains(&node) && cx.cluster.can_reach(node);
         let is_primary = |node| self.counts_as_replica(node) && !full.contains(&node);
         // If the other replicas meet the quorum, the response would still promise a monotonic read.
         if !self.rules.sloppy

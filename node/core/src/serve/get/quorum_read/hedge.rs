@@ -41,15 +41,15 @@ impl ReadOp {
         }
         match self.phase {
             ReadPhase::Gathering => {
-                self.hedge(cx);
+                self.send_hedged_fetches(cx);
                 if self.retry_at <= now {
-                    self.retry(cx);
+                    self.retry_timed_out_fetches(cx);
                 }
                 self.resend_after_stale_gc_epoch(cx);
                 self.wake_at = self.next_wake(now);
                 // Check the quorum again: if a replica has now been unresponsive for too long, a fallback
                 // node's response counts in its place.
-                return self.check_quorum(cx);
+                return self.advance_toward_quorum(cx);
             }
             ReadPhase::Repairing { .. } => {
                 if self.retry_at <= now && !self.fetch_from_next_replica(cx) {
@@ -64,7 +64,7 @@ impl ReadOp {
 
     /// Asks one more replica for each replica that takes longer than usual, if the hedging budget
     /// allows it.
-    fn hedge(&mut self, cx: &mut Cx<'_>) {
+    fn send_hedged_fetches(&mut self, cx: &mut Cx<'_>) {
         let now = cx.now.mono;
         let slow: Vec<_> = self
             .hedge_deadlines()
@@ -73,9 +73,9 @@ impl ReadOp {
         self.hedged_until = Some(now);
         for (node, _) in slow {
             if node != cx.cluster.me {
-                cx.latencies.record_slow_read(node, cx.limits);
+                cx.latencies.raise_tail_after_slow_read(node, cx.limits);
             }
-            if let Some(another) = self.next_replica(cx)
+            if let Some(another) = self.fastest_uncalled_replica(cx)
                 && cx.latencies.hedging.try_hedge()
             {
                 self.fetch_from(cx, another, !self.has_full_record());
@@ -83,7 +83,7 @@ impl ReadOp {
         }
     }
 
-    fn retry(&mut self, cx: &mut Cx<'_>) {
+    fn retry_timed_out_fetches(&mut self, cx: &mut Cx<'_>) {
         let now = cx.now.mono;
         for (node, request) in self.calls.pending_requests() {
             cx.latencies
@@ -96,7 +96,7 @@ impl ReadOp {
 
     /// Returns the fastest replica that has not been asked yet. None if the read recovers a corrupt
     /// record, because such a read asks all replicas from the start.
-    pub(super) fn next_replica(&self, cx: &Cx<'_>) -> Option<NodeId> {
+    pub(super) fn fastest_uncalled_replica(&self, cx: &Cx<'_>) -> Option<NodeId> {
         cx.reachable_by_latency(self.quorum.owners())
             .into_iter()
             .find(|node| !self.calls.was_called(*node))
@@ -106,7 +106,7 @@ impl ReadOp {
     /// Asks the best replica that has not been asked yet, or else a fallback. False if there is
     /// none.
     pub(super) fn fetch_from_another(&mut self, cx: &mut Cx<'_>) -> bool {
-        let mut next = self.next_replica(cx);
+        let mut next = self.fastest_uncalled_replica(cx);
         if next.is_none() {
             next = self.next_fallback(cx);
             self.fallbacks.extend(next);
@@ -169,7 +169,8 @@ impl ReadOp {
             cx.latencies
                 .record_reply(node, request.sent_at, cx.now.mono);
             if self.hedge_deadlines().any(|(unhedged, _)| unhedged == node) {
-                cx.latencies.record_fast_read(node, elapsed, cx.limits);
+                cx.latencies
+                    .lower_tail_after_fast_read(node, elapsed, cx.limits);
             }
         }
     }

@@ -28,11 +28,11 @@ use crate::{
         quorum::Quorum,
         versions::{VersionSet, VersionVector},
     },
-    replica::{Caller, Job, Merge},
+    replica::{IncomingMerge, Job, JobRequester},
     runtime::{
         context::Cx,
         operation_table::{Flow, Operation as _},
-        read_repair::RepairRecord,
+        read_repair::MergedRecordForRepair,
     },
     storage::format::{self, Record},
 };
@@ -94,7 +94,7 @@ impl ReadOp {
             && !self.repair_quorum.is_met(|node| holders.contains(&node));
         if blocking {
             stale.extend(
-                self.other_ring_replicas(cx)
+                self.replicas_only_in_second_ring(cx)
                     .filter(|node| !holders.contains(node) && !self.has_responded(*node)),
             );
         }
@@ -113,12 +113,12 @@ impl ReadOp {
             .repair_quorum
             .is_met(|node| holders.contains(&node) || stale.contains(&node));
         for node in stale {
-            self.repair(cx, node, &merged, &bytes, blocking, recovery);
+            self.repair_one_replica(cx, node, &merged, &bytes, blocking, recovery);
         }
         if blocking {
             if !self.fallbacks.is_empty() {
                 cx.out
-                    .event(Event::Covered(CoveragePoint::ReadOutranFallback));
+                    .emit_event(Event::Covered(CoveragePoint::ReadOutranFallback));
             }
             self.phase = ReadPhase::Repairing {
                 merged,
@@ -138,7 +138,7 @@ impl ReadOp {
 
     /// Sends the merged record to one replica. If `blocking`, this read is notified when the repair
     /// succeeds or fails.
-    pub(super) fn repair(
+    pub(super) fn repair_one_replica(
         &mut self,
         cx: &mut Cx<'_>,
         node: NodeId,
@@ -148,7 +148,7 @@ impl ReadOp {
         recovery: bool,
     ) {
         if node != cx.cluster.me {
-            let record = RepairRecord {
+            let record = MergedRecordForRepair {
                 record_key: &self.record_key,
                 merged,
                 bytes,
@@ -157,10 +157,10 @@ impl ReadOp {
             let waiter = blocking.then_some(self.handle);
             let rpc_timeout = cx.rpc_timeout(node);
             cx.repairs
-                .start(cx.cluster, cx.out, node, record, waiter, rpc_timeout);
+                .start_replica_repair(cx.cluster, cx.out, node, record, waiter, rpc_timeout);
             return;
         }
-        let job = Job::Merge(Merge {
+        let job = Job::Merge(IncomingMerge {
             incoming: merged.clone(),
             base: VersionVector::new(),
             bytes: Some(bytes.clone()),
@@ -169,24 +169,24 @@ impl ReadOp {
             may_vote: false,
             is_known_absent: false,
         });
-        cx.out.event(Event::ReadRepair {
+        cx.out.emit_event(Event::ReadRepair {
             replica: node,
             blocking,
         });
         let caller = if blocking {
             self.local_repairs += 1;
-            Caller::Op(self.handle)
+            JobRequester::Op(self.handle)
         } else {
-            Caller::Nobody
+            JobRequester::Nobody
         };
-        cx.submit_job_for(caller, &self.record_key, job);
+        cx.submit_replica_job_for(caller, &self.record_key, job);
     }
 
     /// Returns the reachable replicas that are only in the second ring of a ring change, and serve no reads.
-    fn other_ring_replicas(&self, cx: &Cx<'_>) -> impl Iterator<Item = NodeId> {
+    fn replicas_only_in_second_ring(&self, cx: &Cx<'_>) -> impl Iterator<Item = NodeId> {
         self.repair_quorum
             .voters()
-            .filter(|node| !self.quorum.has_voter(*node) && cx.cluster.reaches(*node))
+            .filter(|node| !self.quorum.has_voter(*node) && cx.cluster.can_reach(*node))
     }
 
     /// Returns the responses of repairable nodes, which excludes fallbacks. For a feed, a record that still
@@ -197,14 +197,14 @@ impl ReadOp {
     ) -> impl Iterator<Item = (NodeId, Option<&VersionSet>)> {
         let of_replicas = self
             .fetched_copies()
-            .filter(|(node, _)| self.is_repairable(*node));
+            .filter(|(node, _)| self.is_repairable_replica(*node));
         of_replicas.map(move |(node, copy)| {
             let is_usable = |found: &&VersionSet| !self.replica_has_expired_value(found, merged);
             (node, copy.version_set().filter(is_usable))
         })
     }
 
-    fn is_repairable(&self, node: NodeId) -> bool {
+    fn is_repairable_replica(&self, node: NodeId) -> bool {
         !self.fallbacks.contains(&node) && self.repair_quorum.has_voter(node)
     }
 
@@ -279,7 +279,7 @@ impl ReadOp {
 
     /// Asks the best replica that has not been asked yet. False if there is none.
     pub(super) fn fetch_from_next_replica(&mut self, cx: &mut Cx<'_>) -> bool {
-        let next = self.next_replica(cx);
+        let next = self.fastest_uncalled_replica(cx);
         if let Some(node) = next {
             self.fetch_from(cx, node, false);
         }
@@ -292,7 +292,7 @@ impl ReadOp {
         let ReadPhase::Repairing { merged, .. } = &self.phase else {
             return self.wait_for_next_timeout();
         };
-        if !self.is_repairable(node) {
+        if !self.is_repairable_replica(node) {
             return self.wait_for_next_timeout();
         }
         let copy = self
@@ -301,7 +301,7 @@ impl ReadOp {
             .and_then(FetchResult::fetched_copy);
         let versions = copy.and_then(FetchedCopy::version_set);
         let holds = |versions: &VersionSet| {
-            versions.includes(merged) && !self.replica_has_expired_value(versions, merged)
+            versions.subsumes_state(merged) && !self.replica_has_expired_value(versions, merged)
         };
         if versions.is_some_and(holds) {
             return self.on_repair_done(cx, node);
@@ -320,7 +320,7 @@ impl ReadOp {
         let lacks = |node: &&NodeId| self.has_responded(**node) && !holders.contains(node);
         let mut lacking: Vec<NodeId> = self.quorum.owners().iter().filter(lacks).copied().collect();
         lacking.extend(
-            self.other_ring_replicas(cx)
+            self.replicas_only_in_second_ring(cx)
                 .filter(|node| !holders.contains(node)),
         );
         let pause = lacking.iter().map(|node| cx.rpc_timeout(*node) * 2).max();
@@ -338,7 +338,7 @@ impl ReadOp {
         let record = Record::from_version_set(merged.clone());
         let bytes = format::encode(&self.record_key, &record);
         for node in nodes {
-            self.repair(cx, *node, &record.version_set, &bytes, true, false);
+            self.repair_one_replica(cx, *node, &record.version_set, &bytes, true, false);
         }
     }
 
@@ -354,7 +354,7 @@ impl ReadOp {
         let mut errors: Vec<String> = rejected.collect();
         let down = self
             .repair_quorum
-            .missing_voters(|node| cx.cluster.reaches(node));
+            .missing_voters(|node| cx.cluster.can_reach(node));
         errors.extend(down.map(|node| format!("{}: unreachable", cx.cluster.node_name(node))));
         let message = format!(
             "replicas of key {} differ, and fewer than {} of {} could be brought up to date in time \

@@ -26,7 +26,7 @@ const STALE_GC_EPOCH_DELAY: Duration = Duration::from_millis(5);
 
 impl ReadOp {
     pub(super) fn on_reply(&mut self, cx: &mut Cx<'_>, reply: Reply) -> Flow {
-        let Some((from, reply)) = self.calls.accept_reply(cx, reply) else {
+        let Some((from, reply)) = self.calls.unpack_awaited_reply(cx, reply) else {
             return self.wait_for_next_timeout();
         };
         let gc_epoch = match &reply {
@@ -34,7 +34,7 @@ impl ReadOp {
             ReadReply::Hints(response) => response.gc_epoch,
         };
         if !cx.check_gc_epoch(from, self.record_key.token, gc_epoch) {
-            return self.schedule_early_retry(cx, from);
+            return self.schedule_stale_gc_epoch_retry(cx, from);
         }
         match reply {
             ReadReply::Record(fetched) => self.on_replica_response(cx, from, fetched),
@@ -59,9 +59,9 @@ impl ReadOp {
         if digest && suspect {
             // A suspect record (which may lack versions) does not count towards the quorum, so only
             // its values would be of use. A correct replica never sends it as a digest.
-            return self.record_failure(cx, from);
+            return self.record_failed_fetch(cx, from);
         }
-        let counts = !suspect || self.counts_for_recovery(cx, &state);
+        let counts = !suspect || self.counts_for_corruption_recovery(cx, &state);
         match state {
             ReplicaKeyState::Absent => {
                 self.record_fetched_copy(cx, from, FetchedCopy::Absent, counts)
@@ -80,8 +80,8 @@ impl ReadOp {
                         self.record_fetched_copy(cx, from, copy, counts)
                     }
                     Err(_) => {
-                        cx.out.event(Event::CorruptMessage { from });
-                        self.record_failure(cx, from)
+                        cx.out.emit_event(Event::CorruptMessage { from });
+                        self.record_failed_fetch(cx, from)
                     }
                 }
             }
@@ -89,18 +89,18 @@ impl ReadOp {
                 Some(stored) => {
                     self.record_fetched_copy(cx, from, FetchedCopy::Full(stored), counts)
                 }
-                None => self.record_failure(cx, from),
+                None => self.record_failed_fetch(cx, from),
             },
             ReplicaKeyState::Unreadable => {
                 self.saw_corruption = true;
-                self.record_failure(cx, from)
+                self.record_failed_fetch(cx, from)
             }
         }
     }
 
     /// Schedules the next request after `STALE_GC_EPOCH_DELAY`, by when the outdated replica should have
     /// adopted the current GC epoch.
-    fn schedule_early_retry(&mut self, cx: &Cx<'_>, outdated: NodeId) -> Flow {
+    fn schedule_stale_gc_epoch_retry(&mut self, cx: &Cx<'_>, outdated: NodeId) -> Flow {
         let at = cx.now.mono + STALE_GC_EPOCH_DELAY;
         self.resend_at.insert(outdated, at);
         self.retry_at = self.retry_at.min(at);
@@ -112,7 +112,7 @@ impl ReadOp {
     /// node recovers its own corrupt record. That is safe because all replicas are asked: a lost
     /// version is on one of them, or nowhere. It is not safe during a ring change, since future owners
     /// are not asked. An unreadable record never counts, since it may become readable later.
-    fn counts_for_recovery(&self, cx: &Cx<'_>, state: &ReplicaKeyState) -> bool {
+    fn counts_for_corruption_recovery(&self, cx: &Cx<'_>, state: &ReplicaKeyState) -> bool {
         self.is_corruption_recovery()
             && matches!(state, ReplicaKeyState::Present(_))
             && cx
@@ -134,8 +134,8 @@ impl ReadOp {
             match decoded {
                 Ok(record) if merged.merge(&record.version_set).is_ok() => {}
                 Ok(_) | Err(_) => {
-                    cx.out.event(Event::CorruptMessage { from });
-                    return self.record_failure(cx, from);
+                    cx.out.emit_event(Event::CorruptMessage { from });
+                    return self.record_failed_fetch(cx, from);
                 }
             }
         }

@@ -16,7 +16,7 @@ use crate::{
 
 impl ReadOp {
     /// Returns the versions of the key that the client's session has already seen.
-    pub(super) const fn session_vector(&self) -> Option<&VersionVector> {
+    pub(super) const fn session_version_vector(&self) -> Option<&VersionVector> {
         match &self.reader {
             ReadRequester::Client { seen, .. } => Some(seen),
             ReadRequester::ParentOp(_) | ReadRequester::Recovery => None,
@@ -29,9 +29,9 @@ impl ReadOp {
     ///
     /// Once all replicas have responded, missing versions are acceptable in two cases: no replica has the
     /// key, because its tombstone was purged; or compaction has removed their version vector entries.
-    pub(super) fn ensure_session_covered(&mut self, cx: &mut Cx<'_>) -> Option<Flow> {
+    pub(super) fn ensure_not_older_than_session(&mut self, cx: &mut Cx<'_>) -> Option<Flow> {
         let seen = self
-            .session_vector()
+            .session_version_vector()
             .filter(|seen| !seen.is_empty())?
             .clone();
         let mut found = VersionVector::new();

@@ -30,7 +30,7 @@ struct SentForward {
 }
 
 fn take_forwards(fixture: &mut Fixture) -> Vec<SentForward> {
-    let taken = fixture.take_sent(|message| match message {
+    let taken = fixture.take_sent_messages(|message| match message {
         Message::Forward(ForwardRequest {
             id,
             write,
@@ -267,7 +267,8 @@ fn forward_to_unresponsive_replicas_has_unknown_outcome() {
 fn fallback_coordinates_when_all_replicas_are_down() {
     let mut fixture = Fixture::new(5);
     let cluster = &fixture.node.shared.cluster;
-    let fallback = |record_key: &RecordKey| cluster.fallbacks_for(record_key, node_id(1))[0];
+    let fallback =
+        |record_key: &RecordKey| cluster.fallbacks_in_owner_site(record_key, node_id(1))[0];
     let key = fixture.find_key(|record_key, owners| {
         !owners.contains(&node_id(1)) && fallback(record_key) != node_id(1)
     });

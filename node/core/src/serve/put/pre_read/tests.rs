@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use quorate_gossip::Instant;
-use quorate_ring::{NodeId, SiteOwners};
+use quorate_ring::{KeyOwnersInSite, NodeId};
 use quorate_wire::BucketInfo;
 
 use super::*;
@@ -13,18 +13,18 @@ use crate::{
         quorum::Quorum,
         versions::{
             Context, RetryStatus,
-            mode::document::edit::{Edit, EditKind},
+            mode::document::edit::{EditKind, EditOptions},
             tests::fixtures::op,
         },
     },
     replica::OpHandle,
     runtime::context::Origin,
-    serve::{put::timestamp_and_expiry::WriteTiming, validate::EventualWrite},
+    serve::{put::timestamp_and_expiry::WriteTimestamps, validate::EventualWrite},
     storage::{BucketId, RecordKey},
 };
 
 /// Plans a sloppy write to two sites with N = 3 and R = 2, after `change` has modified it.
-fn plan(effect: WriteEffect, w: u8, change: impl FnOnce(&mut Coordinator)) -> PreRead {
+fn plan(effect: WriteEffect, w: u8, change: impl FnOnce(&mut Coordinator)) -> PreReadRequirement {
     let nodes = &[1, 2, 3].map(NodeId::new);
     let (id, handle, node) = (BucketId(1), OpHandle(1), nodes[0]);
     let (rpc, info) = (handle.first_rpc_id(), Arc::new(bucket()));
@@ -42,7 +42,7 @@ fn plan(effect: WriteEffect, w: u8, change: impl FnOnce(&mut Coordinator)) -> Pr
             content_type: None,
             effect,
             precondition: Precondition::None,
-            timing: WriteTiming::default(),
+            timing: WriteTimestamps::default(),
             threshold,
             w,
             sites: 2,
@@ -56,7 +56,7 @@ fn plan(effect: WriteEffect, w: u8, change: impl FnOnce(&mut Coordinator)) -> Pr
         },
         quorum: Quorum::required_in_each_site(
             threshold,
-            [SiteOwners {
+            [KeyOwnersInSite {
                 site: "a",
                 nodes,
                 replicas: 3,
@@ -80,16 +80,16 @@ fn bucket() -> BucketInfo {
     }
 }
 
-fn overlapping(sites: u8) -> ReadPlan {
-    ReadPlan {
+fn overlapping(sites: u8) -> PreReadQuorumPlan {
+    PreReadQuorumPlan {
         threshold: Threshold::Overlapping { w: 2, bucket_n: 0 },
         sites,
         age_max: READ_AGE_MAX,
     }
 }
 
-fn patch(removes_without_context: bool) -> (WriteEffect, ReadPlan) {
-    let edit = Edit {
+fn patch(removes_without_context: bool) -> (WriteEffect, PreReadQuorumPlan) {
+    let edit = EditOptions {
         kind: EditKind::Patch,
         sets_expiry: false,
         removes_without_context,
@@ -99,7 +99,7 @@ fn patch(removes_without_context: bool) -> (WriteEffect, ReadPlan) {
     let threshold = Threshold::for_read(&bucket(), None, Some(removes_without_context.into()));
     (
         WriteEffect::EditDocument(edit),
-        ReadPlan {
+        PreReadQuorumPlan {
             threshold,
             ..overlapping(2)
         },
@@ -112,13 +112,19 @@ fn strict(coordinator: &mut Coordinator) {
 
 #[test]
 fn ordinary_put_skips_pre_read() {
-    assert_eq!(plan(WriteEffect::AddSibling, 2, |_| ()), PreRead::Skip);
-    assert_eq!(plan(WriteEffect::AddSibling, 2, strict), PreRead::Skip);
+    assert_eq!(
+        plan(WriteEffect::AddSibling, 2, |_| ()),
+        PreReadRequirement::Skip
+    );
+    assert_eq!(
+        plan(WriteEffect::AddSibling, 2, strict),
+        PreReadRequirement::Skip
+    );
 }
 
 #[test]
 fn retried_or_restarted_put_tries_to_read_one_site() {
-    let read = PreRead::BestEffort(overlapping(1));
+    let read = PreReadRequirement::BestEffort(overlapping(1));
     for retry in [
         RetryStatus::Possible,
         RetryStatus::SameDate,
@@ -138,7 +144,7 @@ fn retried_or_restarted_put_tries_to_read_one_site() {
 
 #[test]
 fn conditional_write_and_renewal_require_pre_read_in_all_sites() {
-    let read = PreRead::Required(overlapping(2));
+    let read = PreReadRequirement::Required(overlapping(2));
     let conditional = |it: &mut Coordinator| it.write.precondition = Precondition::Absent;
     assert_eq!(plan(WriteEffect::AddSibling, 2, conditional), read);
     assert_eq!(plan(patch(false).0, 2, conditional), read);
@@ -147,25 +153,49 @@ fn conditional_write_and_renewal_require_pre_read_in_all_sites() {
 
 #[test]
 fn lww_put_pre_reads_only_with_strict_majority() {
-    let read = PreRead::Required(overlapping(1));
+    let read = PreReadRequirement::Required(overlapping(1));
     assert_eq!(plan(WriteEffect::Overwrite, 2, strict), read);
-    assert_eq!(plan(WriteEffect::Overwrite, 1, strict), PreRead::Skip);
-    assert_eq!(plan(WriteEffect::Overwrite, 2, |_| ()), PreRead::Skip);
+    assert_eq!(
+        plan(WriteEffect::Overwrite, 1, strict),
+        PreReadRequirement::Skip
+    );
+    assert_eq!(
+        plan(WriteEffect::Overwrite, 2, |_| ()),
+        PreReadRequirement::Skip
+    );
 }
 
 #[test]
 fn patch_requires_pre_read_only_if_strict_and_r_at_most_w() {
     let (effect, read) = patch(false);
-    assert_eq!(plan(effect.clone(), 2, strict), PreRead::Required(read));
-    assert_eq!(plan(effect.clone(), 1, strict), PreRead::BestEffort(read));
-    assert_eq!(plan(effect, 2, |_| ()), PreRead::BestEffort(read));
+    assert_eq!(
+        plan(effect.clone(), 2, strict),
+        PreReadRequirement::Required(read)
+    );
+    assert_eq!(
+        plan(effect.clone(), 1, strict),
+        PreReadRequirement::BestEffort(read)
+    );
+    assert_eq!(
+        plan(effect, 2, |_| ()),
+        PreReadRequirement::BestEffort(read)
+    );
 }
 
 #[test]
 fn field_removal_requires_pre_read_from_primary() {
     let (effect, read) = patch(true);
     let fallback = |it: &mut Coordinator| it.role = CoordinatorRole::FallbackFor(NodeId::new(2));
-    assert_eq!(plan(effect.clone(), 2, |_| ()), PreRead::Required(read));
-    assert_eq!(plan(effect.clone(), 1, |_| ()), PreRead::BestEffort(read));
-    assert_eq!(plan(effect, 1, fallback), PreRead::Required(read));
+    assert_eq!(
+        plan(effect.clone(), 2, |_| ()),
+        PreReadRequirement::Required(read)
+    );
+    assert_eq!(
+        plan(effect.clone(), 1, |_| ()),
+        PreReadRequirement::BestEffort(read)
+    );
+    assert_eq!(
+        plan(effect, 1, fallback),
+        PreReadRequirement::Required(read)
+    );
 }

@@ -47,11 +47,11 @@ impl Acks {
         matches!(self.0.get(&node), Some(Ack::Replica { .. }))
     }
 
-    pub(super) fn has_hint_on(&self, node: NodeId) -> bool {
+    pub(super) fn is_hint_holder(&self, node: NodeId) -> bool {
         matches!(self.0.get(&node), Some(Ack::Hint { .. }))
     }
 
-    pub(super) fn has_hint_for(&self, owner: NodeId) -> bool {
+    pub(super) fn has_hint_for_owner(&self, owner: NodeId) -> bool {
         self.0.values().any(|ack| *ack == Ack::Hint { owner })
     }
 

@@ -16,13 +16,13 @@
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 
-use super::{Replication, is_transient_rejection, site_routing::may_get_ack_from_new_zone};
+use super::{ReplicationPhase, is_transient_rejection, site_routing::may_get_ack_from_new_zone};
 use crate::{
     cluster::is_ring_member, effect::observability_event::Event, model::quorum::Nodes,
     runtime::context::Cx,
 };
 
-impl Replication {
+impl ReplicationPhase {
     /// Sends a hint for the replica `owner` to an unused fallback, in the zone with the fewest copies.
     fn send_to_next_fallback(&mut self, cx: &mut Cx<'_>, owner: NodeId) {
         let free = |node: &NodeId| !self.fallbacks.contains_key(node) && *node != cx.cluster.me;
@@ -33,12 +33,12 @@ impl Replication {
     }
 
     fn send_to_fallback(&mut self, cx: &mut Cx<'_>, holder: NodeId, owner: NodeId) {
-        cx.out.event(Event::FallbackUsed {
+        cx.out.emit_event(Event::FallbackUsed {
             owner,
             fallback: holder,
         });
         self.assign_fallback(holder, owner);
-        self.await_ack(cx, holder);
+        self.start_ack_timers(cx, holder);
         self.send_record(cx, holder);
     }
 
@@ -49,7 +49,7 @@ impl Replication {
     }
 
     /// Assigns a fallback to an owner that is down or unresponsive, unless it already has one.
-    pub(super) fn ensure_fallback(&mut self, cx: &mut Cx<'_>, owner: NodeId) {
+    pub(super) fn ensure_owner_has_fallback(&mut self, cx: &mut Cx<'_>, owner: NodeId) {
         if !self.fallbacks.values().any(|known| *known == owner) {
             self.send_to_next_fallback(cx, owner);
         }
@@ -74,27 +74,27 @@ impl Replication {
         }
         for node in unresponsive {
             match self.fallbacks.get(&node).copied() {
-                None => self.ensure_fallback(cx, node),
+                None => self.ensure_owner_has_fallback(cx, node),
                 Some(owner)
-                    if self.acks.has_replica_ack(owner) || self.acks.has_hint_for(owner) => {}
+                    if self.acks.has_replica_ack(owner) || self.acks.has_hint_for_owner(owner) => {}
                 Some(owner) => self.send_to_next_fallback(cx, owner),
             }
         }
-        self.reuse_fallback(cx);
+        self.reassign_unneeded_fallback(cx);
     }
 
     /// Asks the next fallback after `holder` has rejected the hint, if the hint is still needed.
     pub(super) fn on_hint_rejected(&mut self, cx: &mut Cx<'_>, holder: NodeId) {
         self.pending.remove(&holder);
         if let Some(owner) = self.fallbacks.get(&holder).copied()
-            && !self.acks.has_hint_for(owner)
+            && !self.acks.has_hint_for_owner(owner)
         {
             self.send_to_next_fallback(cx, owner);
         }
     }
 
     /// If an unresponsive owner has no fallback, reuses one whose original owner has since acknowledged.
-    fn reuse_fallback(&mut self, cx: &mut Cx<'_>) {
+    fn reassign_unneeded_fallback(&mut self, cx: &mut Cx<'_>) {
         let is_spare = |&(holder, owner): &(NodeId, NodeId)| {
             // A fallback that has left the ring still delivers its old hint, but accepts no new hint.
             let takes_hints = holder != cx.cluster.me && is_ring_member(&cx.cluster.config, holder);
@@ -115,7 +115,10 @@ impl Replication {
             let is_overloaded = copy.limit.is_some_and(is_transient_rejection);
             let is_unresponsive = self.quorum.has_voter(**node) && !is_overloaded;
             let is_near = cx.cluster.site_of(**node) == cx.cluster.site_of(holder);
-            is_unresponsive && is_near && !awaited.contains(node) && !self.acks.has_hint_for(**node)
+            is_unresponsive
+                && is_near
+                && !awaited.contains(node)
+                && !self.acks.has_hint_for_owner(**node)
         });
         let Some((&owner, _)) = lacking else {
             return;
@@ -134,7 +137,7 @@ impl Replication {
     /// even if they seem reachable.
     fn nodes_expected_to_store(&self, cx: &Cx<'_>) -> Nodes {
         let awaited = self.pending.iter().filter_map(|(&node, copy)| {
-            (copy.fallback_at.is_some() && cx.cluster.reaches(node)).then_some(node)
+            (copy.fallback_at.is_some() && cx.cluster.can_reach(node)).then_some(node)
         });
         let stored = self
             .acks
@@ -151,7 +154,7 @@ impl Replication {
         }
         let awaited = self.pending.iter().filter(|(node, copy)| {
             // Wait for a node that rejected the write only until a fallback replaces it.
-            cx.cluster.reaches(**node) && (copy.limit.is_none() || copy.fallback_at.is_some())
+            cx.cluster.can_reach(**node) && (copy.limit.is_none() || copy.fallback_at.is_some())
         });
         // Include this node, whose own disk write may still be pending.
         let awaited = awaited.map(|(node, _)| *node).chain([cx.cluster.me]);

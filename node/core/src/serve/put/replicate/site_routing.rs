@@ -27,7 +27,7 @@ use crate::{
 };
 
 #[derive(Debug)]
-pub(crate) struct Routes {
+pub(crate) struct RecordSender {
     /// The id of the messages. It changes when the ring changes or a fallback is reused, so that
     /// acknowledgements which are still on their way do not count.
     pub(super) rpc: RpcId,
@@ -37,7 +37,7 @@ pub(crate) struct Routes {
     gc_epoch: GcEpoch,
 }
 
-impl Routes {
+impl RecordSender {
     pub(crate) fn new(cx: &Cx<'_>, rpc: RpcId, key: RecordKey, record: Bytes) -> Self {
         Self {
             rpc,
@@ -47,13 +47,13 @@ impl Routes {
         }
     }
 
-    pub(super) fn replace_record(&mut self, cx: &Cx<'_>, record: &Bytes) {
+    pub(super) fn replace_record_to_send(&mut self, cx: &Cx<'_>, record: &Bytes) {
         self.record = record.clone();
         self.gc_epoch = cx.replica.gc_epoch(self.key.token);
     }
 
     /// Returns the key's replicas in all sites, including the sites that `quorum` does not need.
-    pub(super) fn replicas(&self, cluster: &Cluster, quorum: &Quorum) -> Nodes {
+    pub(super) fn replicas_in_all_sites(&self, cluster: &Cluster, quorum: &Quorum) -> Nodes {
         if cluster.has_several_sites() {
             return cluster.owners_in_both_rings(&self.key).into();
         }
@@ -61,7 +61,7 @@ impl Routes {
     }
 
     /// Sends the record or its `delta` to the `replicas` in this site. Returns the other replicas by site.
-    pub(super) fn send_in_site<'a>(
+    pub(super) fn send_to_local_site_replicas<'a>(
         &self,
         cx: &mut Cx<'a>,
         replicas: &[NodeId],
@@ -95,7 +95,7 @@ impl Routes {
         mut replicas: Nodes,
         delta: Option<&Bytes>,
     ) {
-        let Some(first) = replicas.iter().position(|node| cx.cluster.reaches(*node)) else {
+        let Some(first) = replicas.iter().position(|node| cx.cluster.can_reach(*node)) else {
             return;
         };
         let relay = replicas.remove(first);

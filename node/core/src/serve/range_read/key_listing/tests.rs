@@ -1,6 +1,6 @@
 //! Tests listing the keys of a bucket.
 
-use quorate_ring::{NodeUuid, Voter};
+use quorate_ring::{ConfigVoter, NodeUuid};
 use quorate_wire::{BucketChange, BucketOptions, KeysReply, KeysRequest, Request, Response};
 
 use super::*;
@@ -73,7 +73,7 @@ fn assert_lists_all_live_keys(mut fixture: Fixture) {
         fixture.put(key, |write| write.w = Some(1));
     }
     let read = fixture.get("c", 1);
-    let seen = fixture.expect_read(read).context.clone();
+    let seen = fixture.expect_get_reply(read).context.clone();
     fixture.delete("c", seen);
     let mut listed = Vec::new();
     let mut cursor = Some(Bytes::new());
@@ -94,7 +94,7 @@ fn listing_includes_key_held_by_one_quorum_replica() {
     assert!(fixture.reply_for(request).is_none(), "r is 2");
     let sent = fixture.take_range_reads();
     let record_key = fixture.record_key("cart");
-    let items = vec![row(&record_key, fixture.peer_record("cart", ""))];
+    let items = vec![row(&record_key, fixture.record_written_by_peer("cart", ""))];
     fixture.receive_peer_page(&sent[0], Ok(last_page(items)));
     assert_eq!(page(&fixture, request).items[0].key, "cart");
 }
@@ -107,7 +107,7 @@ fn small_cluster_listing_takes_one_round_and_ignores_non_owners() {
     assert_eq!(sent.len(), 4, "not counting this node");
     let key = fixture.find_key(|_, owners| !owners.contains(&sent[0].to));
     let record_key = fixture.record_key(&key);
-    let items = vec![row(&record_key, fixture.peer_record(&key, ""))];
+    let items = vec![row(&record_key, fixture.record_written_by_peer(&key, ""))];
     fixture.receive_peer_page(&sent[0], Ok(last_page(items)));
     for sent in &sent[1..] {
         fixture.receive_peer_page(sent, Ok(last_page(Vec::new())));
@@ -187,8 +187,8 @@ fn listing_waits_for_requested_read_quorum() {
 #[test]
 fn listing_quorum_excludes_rebuilding_replica() {
     let mut fixture = Fixture::new(3);
-    fixture.register_directories();
-    let lost = Voter {
+    fixture.register_data_directories();
+    let lost = ConfigVoter {
         node: node_id(1),
         uuid: NodeUuid::NONE,
     };
@@ -211,7 +211,7 @@ fn listing_quorum_excludes_rebuilding_replica() {
 #[test]
 fn listing_omits_digest_with_too_few_intact_copies() {
     let mut fixture = Fixture::new(3);
-    fixture.store_raw("cart", Bytes::from_static(b"rotten"));
+    fixture.store_raw_record("cart", Bytes::from_static(b"rotten"));
     let request = list(&mut fixture, Bytes::new());
     let sent = fixture.take_range_reads();
     fixture.receive_peer_page(&sent[0], Ok(last_page(Vec::new())));
@@ -236,7 +236,7 @@ fn listed_digest_matches_get() {
         fixture.put("cart", |write| write.w = Some(1));
         let listing = list(&mut fixture, Bytes::new());
         let read = fixture.get("cart", 1);
-        let digest = listing_digest(&fixture.expect_read(read).siblings);
+        let digest = listing_digest(&fixture.expect_get_reply(read).siblings);
         assert_eq!(page(&fixture, listing).items[0].digest, Some(digest));
         assert!(digests.insert(digest), "every write changes it");
     }
@@ -257,8 +257,8 @@ fn list_values(fixture: &mut Fixture, last_token: Option<u64>) -> u64 {
 fn with_keys(keys: &[&'static str]) -> Fixture {
     let mut fixture = Fixture::new(3);
     for key in keys {
-        let record = fixture.peer_record(key, "milk");
-        fixture.store_raw(key, record);
+        let record = fixture.record_written_by_peer(key, "milk");
+        fixture.store_raw_record(key, record);
     }
     fixture
 }
@@ -287,7 +287,7 @@ fn listing_returns_values_only_where_replicas_agree() {
         [Some(listing_digest(siblings)), Some(0), None, Some(0)]
     );
     // An owner flags its own corrupt copy as suspect.
-    fixture.store_raw("e", "damaged".into());
+    fixture.store_raw_record("e", "damaged".into());
     let rows = fixture.read_own_page(&sent[0].request).unwrap().rows;
     assert_eq!(rows.iter().filter(|row| row.is_suspect).count(), 1);
 }

@@ -50,8 +50,8 @@ fn get(fixture: &mut Fixture) -> u64 {
 fn missing_strong_key_context_allows_exactly_one_write() {
     let mut fixture = with_strong_bucket();
     let read = get(&mut fixture);
-    assert_eq!(fixture.expect_read(read).version, Some(0));
-    let context = fixture.expect_read(read).context.clone();
+    assert_eq!(fixture.expect_get_reply(read).version, Some(0));
+    let context = fixture.expect_get_reply(read).context.clone();
     let with_context = |condition| {
         let context = context.clone();
         move |write: &mut WriteRequest| {

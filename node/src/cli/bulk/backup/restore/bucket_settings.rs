@@ -14,7 +14,7 @@ use crate::cli::failure::Failure;
 const EPOCHS_SINCE_BACKUP_MAX: u64 = 256;
 
 /// The replication settings of a bucket that the restore creates.
-pub(super) struct Replication {
+pub(super) struct ReplicationSettings {
     /// The name of the bucket's placement (its replica counts per site), if any.
     pub(super) placement: Option<String>,
     /// The effective replication factor, to which the quorums are scaled.
@@ -23,7 +23,7 @@ pub(super) struct Replication {
     pub(super) substitute_note: Option<String>,
 }
 
-impl Replication {
+impl ReplicationSettings {
     /// Uses the backup's replication factor or placement if the ring allows it, and the defaults otherwise.
     pub(super) fn choose_replication(
         backup: &BucketInfo,
@@ -62,7 +62,7 @@ impl Replication {
         };
         let (n, gets) = rule.map_or_else(
             || {
-                let n = DEFAULT_REPLICAS.min(ring.replicas_limit());
+                let n = DEFAULT_REPLICAS.min(ring.configured_replicas_max());
                 (n, format!("n={n}"))
             },
             |rule| {

@@ -7,7 +7,7 @@ use serde_json::json;
 use crate::cli::{
     bulk::{
         backup::totals::{BackupTotals, LISTED_KEYS_MAX},
-        record::{BulkRecord, RecordResult},
+        record::{BulkRecord, RecordWriteOutcome},
     },
     failure::Failure,
 };
@@ -31,17 +31,17 @@ impl RestoreCounts {
     /// Counts the result of restoring one record, and returns the record's size in bytes.
     pub(super) fn count_result(
         &mut self,
-        written: Result<(BulkRecord, Result<RecordResult, Failure>), tokio::task::JoinError>,
+        written: Result<(BulkRecord, Result<RecordWriteOutcome, Failure>), tokio::task::JoinError>,
         totals: &mut BackupTotals,
     ) -> Result<u64, Failure> {
         let (record, outcome) =
             written.map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))?;
         match outcome {
-            Ok(RecordResult::Added) => self.added += 1,
-            Ok(RecordResult::Replaced) => self.replaced += 1,
-            Ok(RecordResult::Identical) => self.identical += 1,
-            Ok(RecordResult::KeptExisting) => self.kept_existing += 1,
-            Ok(RecordResult::Expired) => {
+            Ok(RecordWriteOutcome::Added) => self.added += 1,
+            Ok(RecordWriteOutcome::Replaced) => self.replaced += 1,
+            Ok(RecordWriteOutcome::Identical) => self.identical += 1,
+            Ok(RecordWriteOutcome::KeptExisting) => self.kept_existing += 1,
+            Ok(RecordWriteOutcome::Expired) => {
                 self.expired += 1;
                 return Ok(record.size_bytes());
             }

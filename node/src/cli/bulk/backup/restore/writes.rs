@@ -9,11 +9,11 @@ use super::counts::RestoreCounts;
 use crate::cli::{
     bulk::{
         backup::totals::BackupTotals,
-        batcher::KEYS_IN_PROGRESS,
-        progress_counters::BulkTally,
-        record::{BulkRecord, RecordResult, RecordWriter},
-        restore_marker::Checkpoint,
-        write_batches::{BatchCandidate, BatchResult, BatchWriter, CHUNK_BYTES},
+        batcher::CONCURRENT_KEYS_MAX,
+        progress_counters::ProgressCounters,
+        record::{BulkRecord, RecordWriteOutcome, RecordWriter},
+        restore_marker::UnfinishedRestoreMarker,
+        write_batches::{BatchWriter, BatchableItem, BatchedItemOutcome, CHUNK_BYTES},
     },
     failure::Failure,
 };
@@ -22,25 +22,25 @@ use crate::cli::{
 const UNBATCHED_IN_FLIGHT_BYTES: u64 = 64 << 20;
 
 /// The records that have been read from the backup, but whose writes have not finished.
-pub(super) struct RestoreWrites<'a> {
+pub(super) struct PendingRestoreWrites<'a> {
     writer: Arc<RecordWriter>,
-    checkpoint: &'a Arc<Checkpoint>,
-    tally: &'a Arc<BulkTally>,
+    checkpoint: &'a Arc<UnfinishedRestoreMarker>,
+    tally: &'a Arc<ProgressCounters>,
     chunk: Vec<BulkRecord>,
     chunk_bytes: usize,
     /// The number of records read, including those that are not selected.
     scanned: usize,
     /// The task that sends the write batches of the previous chunk of records.
-    batch_task: JoinSet<Vec<(BulkRecord, BatchResult)>>,
-    single_writes: JoinSet<(BulkRecord, Result<RecordResult, Failure>)>,
+    batch_task: JoinSet<Vec<(BulkRecord, BatchedItemOutcome)>>,
+    single_writes: JoinSet<(BulkRecord, Result<RecordWriteOutcome, Failure>)>,
     single_bytes: u64,
 }
 
-impl<'a> RestoreWrites<'a> {
+impl<'a> PendingRestoreWrites<'a> {
     pub(super) fn new(
         writer: Arc<RecordWriter>,
-        checkpoint: &'a Arc<Checkpoint>,
-        tally: &'a Arc<BulkTally>,
+        checkpoint: &'a Arc<UnfinishedRestoreMarker>,
+        tally: &'a Arc<ProgressCounters>,
     ) -> Self {
         Self {
             writer,
@@ -56,7 +56,7 @@ impl<'a> RestoreWrites<'a> {
     }
 
     /// Queues a record. If the buffer is full, waits for earlier writes and counts their results.
-    pub(super) async fn push(
+    pub(super) async fn queue_record(
         &mut self,
         record: BulkRecord,
         counts: &mut RestoreCounts,
@@ -77,7 +77,7 @@ impl<'a> RestoreWrites<'a> {
     }
 
     /// Lets pending writes make progress. Call it for every record of the backup, selected or not.
-    pub(super) async fn on_record_scanned(
+    pub(super) async fn drive_pending_writes(
         &mut self,
         counts: &mut RestoreCounts,
         totals: &mut BackupTotals,
@@ -117,7 +117,7 @@ impl<'a> RestoreWrites<'a> {
                 .iter()
                 .enumerate()
                 .filter(|_| !writer.dry_run)
-                .map(|(position, record)| BatchCandidate {
+                .map(|(position, record)| BatchableItem {
                     position,
                     key: &record.key,
                     bytes: record.memory_bytes(),
@@ -127,9 +127,9 @@ impl<'a> RestoreWrites<'a> {
                 client: &writer.client,
                 bucket: &writer.bucket,
                 tally: &tally,
-                keys_max: KEYS_IN_PROGRESS.into(),
+                keys_max: CONCURRENT_KEYS_MAX.into(),
             };
-            let put = |position: usize| writer.put_for_batch(&records[position]);
+            let put = |position: usize| writer.build_batched_put(&records[position]);
             let results = batch_writer.write(records.len(), candidates, put).await;
             records.into_iter().zip(results).collect()
         });
@@ -148,7 +148,7 @@ impl<'a> RestoreWrites<'a> {
     /// Counts the records that a chunk's batches wrote, and starts an individual write for each other record.
     async fn handle_batch_results(
         &mut self,
-        ended: Option<Result<Vec<(BulkRecord, BatchResult)>, JoinError>>,
+        ended: Option<Result<Vec<(BulkRecord, BatchedItemOutcome)>, JoinError>>,
         counts: &mut RestoreCounts,
         totals: &mut BackupTotals,
     ) -> Result<(), Failure> {
@@ -158,10 +158,10 @@ impl<'a> RestoreWrites<'a> {
         let mut results =
             ended.map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))?;
         // Retries go before first attempts.
-        results.sort_by_key(|(_, result)| *result == BatchResult::Pending(None));
+        results.sort_by_key(|(_, result)| *result == BatchedItemOutcome::Pending(None));
         for (record, result) in results {
-            let BatchResult::Pending(retry_id) = result else {
-                counts.count_result(Ok((record, Ok(RecordResult::Added))), totals)?;
+            let BatchedItemOutcome::Pending(retry_id) = result else {
+                counts.count_result(Ok((record, Ok(RecordWriteOutcome::Added))), totals)?;
                 continue;
             };
             self.single_bytes += record.size_bytes();
@@ -178,7 +178,7 @@ impl<'a> RestoreWrites<'a> {
                 tally.add_done(1);
                 (record, outcome)
             });
-            while (self.single_writes.len() >= usize::from(KEYS_IN_PROGRESS)
+            while (self.single_writes.len() >= usize::from(CONCURRENT_KEYS_MAX)
                 || self.single_bytes >= UNBATCHED_IN_FLIGHT_BYTES)
                 && let Some(written) = self.single_writes.join_next().await
             {

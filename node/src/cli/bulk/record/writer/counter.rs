@@ -5,7 +5,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use quorate_client::{Context, Put, raw};
 use quorate_wire::{ErrorCode, GetReply};
 
-use super::{RecordResult, RecordWriter, parse_counter, was_applied};
+use super::{RecordWriteOutcome, RecordWriter, parse_counter, was_applied};
 use crate::cli::{
     bulk::{record::json_line::BulkRecord, retry::Backoff},
     failure::Failure,
@@ -40,7 +40,7 @@ impl RecordWriter {
         value: &[u8],
         expiry: CounterExpiry,
         backoff: &mut Backoff<'_>,
-    ) -> Result<RecordResult, Failure> {
+    ) -> Result<RecordWriteOutcome, Failure> {
         let sum = parse_counter(value)?;
         let bucket = self.client.bucket(&self.bucket.name);
         let add = bucket
@@ -48,15 +48,15 @@ impl RecordWriter {
             .sort(&record.key.sort)
             .sloppy(false);
         let create = expiry.set_expiry_on(add.clone().if_absent());
-        let mut result = RecordResult::Added;
+        let mut result = RecordWriteOutcome::Added;
         loop {
             let got = self.read_stored_record(record, backoff).await?;
             // Skip an equal counter only before any delete was sent, as that delete may still take effect.
-            if result == RecordResult::Added && !got.siblings.is_empty() {
+            if result == RecordWriteOutcome::Added && !got.siblings.is_empty() {
                 if self.counter_matches(&got, sum, expiry) {
-                    return Ok(RecordResult::Identical);
+                    return Ok(RecordWriteOutcome::Identical);
                 }
-                result = RecordResult::Replaced;
+                result = RecordWriteOutcome::Replaced;
             }
             if !self.clear_counter(record, got, backoff).await? {
                 continue;
@@ -69,7 +69,7 @@ impl RecordWriter {
             ))? {
                 return Ok(result);
             }
-            if result == RecordResult::Replaced {
+            if result == RecordWriteOutcome::Replaced {
                 send!(
                     self.batchers.puts,
                     self.client.op_id(),
@@ -114,7 +114,7 @@ impl RecordWriter {
             return Ok(true);
         };
         if matches!(failure.code, ErrorCode::Conflict | ErrorCode::Stale) {
-            backoff.pause(failure).await?;
+            backoff.wait_before_retry(failure).await?;
         } else {
             backoff.on_error(failure).await?;
         }

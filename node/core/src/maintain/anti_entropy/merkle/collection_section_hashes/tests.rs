@@ -37,7 +37,7 @@ fn item(number: u8) -> RecordKey {
 type InFlightWrite = (Vec<Write>, Option<(RecordKey, Option<Bytes>)>);
 
 struct SectionsModel {
-    sections: Sections,
+    sections: SectionHashIndex,
     records: Rows,
     rows: Rows,
     writes: VecDeque<InFlightWrite>,
@@ -48,7 +48,7 @@ struct SectionsModel {
 impl SectionsModel {
     fn start(records: Rows, rows: Rows) -> Self {
         Self {
-            sections: Sections::new(hasher(), 3),
+            sections: SectionHashIndex::new(hasher(), 3),
             records,
             rows,
             writes: VecDeque::new(),
@@ -98,14 +98,14 @@ impl SectionsModel {
                 });
                 let location = (&key).into();
                 self.sections
-                    .on_write_ended(Some(&RecordChange { location, old, new }));
+                    .on_write_ended(Some(&CompletedRecordWrite { location, old, new }));
             }
         }
     }
 
     fn advance(&mut self, trigger: MaintenanceTrigger<'_>) {
         match self.sections.advance(trigger) {
-            Some(MaintenanceStep::Scan(table, ScanBounds { start, end, .. })) => {
+            Some(NextMaintenanceStep::Scan(table, ScanBounds { start, end, .. })) => {
                 let table = if table == Table::Trees {
                     &self.rows
                 } else {
@@ -117,11 +117,11 @@ impl SectionsModel {
                 let mut all = all.map(|(key, value)| (key.clone(), value.clone()));
                 self.page = Some((all.by_ref().take(3).collect(), all.next().is_some()));
             }
-            Some(MaintenanceStep::Write(rows)) if rows.is_empty() => {
+            Some(NextMaintenanceStep::Write(rows)) if rows.is_empty() => {
                 self.advance(MaintenanceTrigger::Written)
             }
-            Some(MaintenanceStep::Write(rows)) => self.writes.push_back((rows, None)),
-            Some(MaintenanceStep::Wait(_) | MaintenanceStep::Idle) | None => {}
+            Some(NextMaintenanceStep::Write(rows)) => self.writes.push_back((rows, None)),
+            Some(NextMaintenanceStep::Wait(_) | NextMaintenanceStep::Idle) | None => {}
         }
     }
 
@@ -147,12 +147,12 @@ impl SectionsModel {
     fn check_hashes(&mut self) -> usize {
         let mut known = 0;
         for start in (0..ITEMS).map(item) {
-            let Some((end, hash)) = self.sections.section_after(&start) else {
+            let Some((end, hash)) = self.sections.next_section_end_and_hash(&start) else {
                 continue;
             };
             let records = self
                 .records
-                .range(successor(&start.store_key())..=end.store_key());
+                .range(next_store_key(&start.store_key())..=end.store_key());
             let hashes = records.map(|(key, value)| {
                 let key = RecordKey::parse(key).unwrap();
                 self.sections

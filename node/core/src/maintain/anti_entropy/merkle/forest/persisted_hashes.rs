@@ -32,14 +32,14 @@ pub(super) struct PersistedHashes {
     /// Leaves whose hashes on disk are unknown, or differ from those in memory.
     pub(super) outdated: LeafSet,
     /// The batch of leaf hashes that is being written.
-    pub(super) pending_save: Option<PendingSave>,
+    pub(super) pending_save: Option<LeafHashWriteInFlight>,
     /// While a batch is staged: each record's change to the current leaf's hash, or `None` if uncertain.
     pub(super) staged_deltas: SmallVec<[Option<(Placement, u64)>; 4]>,
 }
 
 /// A batch of leaf hashes that is being written.
 #[derive(Debug, Default)]
-pub(super) struct PendingSave {
+pub(super) struct LeafHashWriteInFlight {
     pub(super) leaves: Vec<u32>,
     pub(super) deletes_seal: bool,
     pub(super) seal: Option<BTreeMap<BucketId, Placement>>,

@@ -23,21 +23,23 @@ use quorate_ring::{NodeUuid, Placement};
 
 use super::{
     MerkleForest, bucket_stays_in_trie,
-    persisted_hashes::{BATCH_LEAVES, PendingSave},
+    persisted_hashes::{BATCH_LEAVES, LeafHashWriteInFlight},
 };
 use crate::{
     cluster::buckets::Catalogue,
     maintain::anti_entropy::merkle::leaf_set::LeafSet,
     message::BucketId,
-    model::key::successor,
-    replica::{LocalRecord, RecordChange, RecordWrite, Replica},
+    model::key::next_store_key,
+    replica::{CompletedRecordWrite, LocalRecord, PendingRecordWrite, Replica},
     runtime::{
         context::Cx,
-        derived_tables::{BACKOFF, DerivedTable, MaintenanceStep, MaintenanceTrigger},
+        derived_tables::{
+            BLOCKED_MAINTENANCE_BACKOFF, DerivedTable, MaintenanceTrigger, NextMaintenanceStep,
+        },
     },
     storage::{
         ScanBounds, ScanResult, Table, Write,
-        lost_range::RecordLoss,
+        lost_range::RecordLossEvent,
         merkle_format::{self, TreeRow},
         merkle_trie::{Depth, LeafRange},
     },
@@ -49,23 +51,25 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
 impl DerivedTable for MerkleForest {
     fn configure(&mut self, cx: &Cx<'_>) {
-        self.set_depth(cx.cluster.merkle_tree_depth(), cx.replica);
+        self.rebuild_if_depth_changed(cx.cluster.merkle_tree_depth(), cx.replica);
         let buckets = self.placements.len();
         self.on_catalogue_changed(&cx.cluster.catalogue);
         if self.placements.len() < buckets {
             // In-flight writes update the old placement's hash on disk, but the new placement's in memory.
             for token in cx.replica.tokens_being_written() {
-                self.persisted.outdated.insert(self.depth.leaf_of(token));
+                self.persisted
+                    .outdated
+                    .insert(self.depth.leaf_of_token(token));
             }
         }
     }
 
     /// Adds the leaf's new hash to the batch, or marks the hash as unknown. Writes one row per leaf.
-    fn stage_rows(&mut self, cx: &Cx<'_>, write: RecordWrite<'_>, batch: &mut Vec<Write>) {
+    fn stage_rows(&mut self, cx: &Cx<'_>, write: PendingRecordWrite<'_>, batch: &mut Vec<Write>) {
         if self.persisted.is_seal_invalid {
             batch.push(merkle_format::invalidate_trees());
         }
-        let leaf = self.depth.leaf_of(write.key.token);
+        let leaf = self.depth.leaf_of_token(write.key.token);
         let change = self.exact_hash_delta(write, &cx.cluster.catalogue);
         self.persisted.staged_deltas.push(change);
         if !write.is_last_in_leaf {
@@ -91,39 +95,39 @@ impl DerivedTable for MerkleForest {
                 (placement, hash)
             })
         });
-        batch.push(merkle_format::put_leaf(leaf, hashes));
+        batch.push(merkle_format::put_leaf_hashes(leaf, hashes));
     }
 
-    fn on_write_finished(&mut self, cx: &Cx<'_>, change: Option<&RecordChange>) {
+    fn on_write_finished(&mut self, cx: &Cx<'_>, change: Option<&CompletedRecordWrite>) {
         if let Some(change) = change {
             self.on_record_changed(change, &cx.cluster.catalogue);
         }
     }
 
-    fn invalidate(&mut self, cx: &Cx<'_>, loss: RecordLoss) {
+    fn invalidate(&mut self, cx: &Cx<'_>, loss: RecordLossEvent) {
         let cluster = cx.cluster;
         match loss {
-            RecordLoss::Gap(gap) if self.is_restoring() => {
+            RecordLossEvent::Gap(gap) if self.is_restoring() => {
                 self.persisted.lost_ranges.push((gap.first, gap.last));
             }
-            RecordLoss::Gap(gap) => self.rescan_lost_range(gap.first, gap.last),
-            RecordLoss::Quarantine => {
+            RecordLossEvent::Gap(gap) => self.rescan_lost_range(gap.first, gap.last),
+            RecordLossEvent::Quarantine => {
                 *self = Self::new(
                     &cluster.context_key,
                     cluster.me,
-                    cluster.gossip.process_identity(),
+                    cluster.gossip.data_dir_id_and_boot(),
                     self.depth,
                 );
             }
         }
     }
 
-    fn invalidate_on_disk(&self, loss: RecordLoss) -> Option<Write> {
+    fn invalidate_on_disk(&self, loss: RecordLossEvent) -> Option<Write> {
         match loss {
             // Each refetched record has marked its leaf as unknown, and the scrub corrects the others. If the
             // lost block had hashes, the store itself has deleted the seal.
-            RecordLoss::Gap(_) => None,
-            RecordLoss::Quarantine => Some(merkle_format::invalidate_trees()),
+            RecordLossEvent::Gap(_) => None,
+            RecordLossEvent::Quarantine => Some(merkle_format::invalidate_trees()),
         }
     }
 
@@ -133,10 +137,10 @@ impl DerivedTable for MerkleForest {
         cx: &mut Cx<'_>,
         trigger: MaintenanceTrigger<'_>,
         busy: Duration,
-    ) -> MaintenanceStep {
+    ) -> NextMaintenanceStep {
         match trigger {
             MaintenanceTrigger::Due => match self.persisted.restore_from.clone() {
-                Some(from) => MaintenanceStep::Scan(
+                Some(from) => NextMaintenanceStep::Scan(
                     Table::Trees,
                     ScanBounds::new(
                         from,
@@ -145,16 +149,16 @@ impl DerivedTable for MerkleForest {
                         PAGE_BYTES,
                     ),
                 ),
-                None => MaintenanceStep::Write(self.save_outdated_hashes(cx.replica)),
+                None => NextMaintenanceStep::Write(self.save_outdated_hashes(cx.replica)),
             },
             MaintenanceTrigger::Scanned { page, more } => {
                 self.restore_hash_page(page, more, &cx.cluster.catalogue);
                 // A bucket may have been dropped since the first page, which lists the buckets, was read.
                 self.on_catalogue_changed(&cx.cluster.catalogue);
                 // Restoring gets half of the time even on a busy node, because comparisons wait for it.
-                MaintenanceStep::Wait(busy)
+                NextMaintenanceStep::Wait(busy)
             }
-            MaintenanceTrigger::Written => MaintenanceStep::Wait(self.on_hashes_saved()),
+            MaintenanceTrigger::Written => NextMaintenanceStep::Wait(self.on_hashes_saved()),
             MaintenanceTrigger::Rejected => {
                 for leaf in self
                     .persisted
@@ -165,7 +169,7 @@ impl DerivedTable for MerkleForest {
                 {
                     self.persisted.outdated.insert(leaf);
                 }
-                MaintenanceStep::Wait(BACKOFF)
+                NextMaintenanceStep::Wait(BLOCKED_MAINTENANCE_BACKOFF)
             }
         }
     }
@@ -173,14 +177,16 @@ impl DerivedTable for MerkleForest {
 
 impl MerkleForest {
     /// Begins to build the tries again if the depth has changed.
-    fn set_depth(&mut self, depth: Depth, replica: &Replica) {
+    fn rebuild_if_depth_changed(&mut self, depth: Depth, replica: &Replica) {
         if self.depth == depth {
             return;
         }
         // In-flight writes update their old leaves on disk, but their new leaves in memory.
         for token in replica.tokens_being_written() {
-            self.persisted.outdated.insert(self.depth.leaf_of(token));
-            self.persisted.outdated.insert(depth.leaf_of(token));
+            self.persisted
+                .outdated
+                .insert(self.depth.leaf_of_token(token));
+            self.persisted.outdated.insert(depth.leaf_of_token(token));
         }
         self.persisted.distrust_stored_hashes();
         self.depth = depth;
@@ -196,8 +202,8 @@ impl MerkleForest {
     /// and so cannot have lost records.
     fn rescan_lost_range(&mut self, first: u64, last: u64) {
         let span = LeafRange {
-            first: self.depth.leaf_of(first),
-            end: self.depth.leaf_of(last.max(first)) + 1,
+            first: self.depth.leaf_of_token(first),
+            end: self.depth.leaf_of_token(last.max(first)) + 1,
         };
         let used = self
             .tries
@@ -279,7 +285,7 @@ impl MerkleForest {
         if let Ok(Some((last, _))) = last
             && more
         {
-            self.persisted.restore_from = Some(successor(last));
+            self.persisted.restore_from = Some(next_store_key(last));
             return;
         }
         if last.is_err() {
@@ -316,7 +322,7 @@ impl MerkleForest {
     }
 
     /// Returns the first process that might trust the stored seal: this one or, if it is invalid, the next.
-    pub(crate) fn next_process_to_trust_seal(&self) -> (NodeUuid, u64) {
+    pub(crate) fn first_process_to_trust_hashes(&self) -> (NodeUuid, u64) {
         let (uuid, boot) = self.process_id;
         (uuid, boot + u64::from(self.persisted.is_seal_invalid))
     }
@@ -336,10 +342,10 @@ impl MerkleForest {
     /// hash is uncertain.
     fn exact_hash_delta(
         &mut self,
-        write: RecordWrite<'_>,
+        write: PendingRecordWrite<'_>,
         catalogue: &Catalogue,
     ) -> Option<(Placement, u64)> {
-        let leaf = self.depth.leaf_of(write.key.token);
+        let leaf = self.depth.leaf_of_token(write.key.token);
         // The leaf's new hash is certain only if no other batch is writing to the leaf. Earlier
         // writes to this record do not matter, because each write replaces the whole record.
         let certain = write.is_alone_in_leaf
@@ -348,7 +354,7 @@ impl MerkleForest {
         if !certain || matches!(write.durable, LocalRecord::Unreadable) {
             return None;
         }
-        let placement = self.resolve_placement(write.key.bucket, leaf, catalogue)?;
+        let placement = self.tree_placement_for_bucket(write.key.bucket, leaf, catalogue)?;
         self.tries.entry(placement).or_default();
         let new = self.hasher.hash_record(write.key, write.new);
         let old = self.hasher.hash_record(write.key, write.durable);
@@ -372,9 +378,9 @@ impl MerkleForest {
             "one batch of hashes is written at a time"
         );
         if self.persisted.is_seal_invalid {
-            self.persisted.pending_save = Some(PendingSave {
+            self.persisted.pending_save = Some(LeafHashWriteInFlight {
                 deletes_seal: true,
-                ..PendingSave::default()
+                ..LeafHashWriteInFlight::default()
             });
             return vec![merkle_format::invalidate_trees()];
         }
@@ -386,7 +392,7 @@ impl MerkleForest {
             is_due && (has_valid_seal || self.is_built() && !self.has_leaves_to_scan());
         writes_seal &= !self.persisted.has_unreadable;
         let mut leaves = self.take_leaves_of_old_depth();
-        let delete = |leaf: &u32| merkle_format::put_leaf(*leaf, Some(std::iter::empty()));
+        let delete = |leaf: &u32| merkle_format::put_leaf_hashes(*leaf, Some(std::iter::empty()));
         let mut writes: Vec<Write> = leaves.iter().map(delete).collect();
         let mut next = self.persisted.outdated.first_at_or_after(0);
         while let Some(leaf) = next.filter(|leaf| *leaf < self.built_until) {
@@ -399,11 +405,11 @@ impl MerkleForest {
                     .tries
                     .iter()
                     .map(|(placement, trie)| (*placement, trie.leaf_hash(leaf)));
-                writes.push(merkle_format::put_leaf(leaf, Some(hashes)));
+                writes.push(merkle_format::put_leaf_hashes(leaf, Some(hashes)));
                 leaves.push(leaf);
             } else if writes_seal && !has_valid_seal {
                 let unknown: Option<std::iter::Empty<_>> = None;
-                writes.push(merkle_format::put_leaf(leaf, unknown));
+                writes.push(merkle_format::put_leaf_hashes(leaf, unknown));
             }
             next = self.persisted.outdated.first_at_or_after(leaf + 1);
         }
@@ -422,7 +428,7 @@ impl MerkleForest {
             self.persisted.outdated.remove(*leaf);
         }
         let seal = writes_seal.then(|| self.placements.clone());
-        self.persisted.pending_save = Some(PendingSave {
+        self.persisted.pending_save = Some(LeafHashWriteInFlight {
             leaves,
             deletes_seal: false,
             seal,
@@ -433,7 +439,7 @@ impl MerkleForest {
     /// Handles the completion of the batch from [`save_outdated_hashes`](Self::save_outdated_hashes).
     /// Returns the pause before the next one.
     fn on_hashes_saved(&mut self) -> Duration {
-        let PendingSave {
+        let LeafHashWriteInFlight {
             leaves,
             deletes_seal,
             seal,

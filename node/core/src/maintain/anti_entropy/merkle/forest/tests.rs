@@ -13,7 +13,7 @@ use crate::{
         versions::{Actor, Dot, ModeState, OpId, Sibling, VersionSet, VersionVector},
     },
     storage::{
-        RecordKey, Unreadable,
+        RecordKey, UnreadableError,
         data_dir_identity::{Identity, Incarnations},
         format::{self, Record},
         gc_epochs::GcEpochs,
@@ -37,7 +37,7 @@ impl FakeDisk {
         start: &Bytes,
         end: &Bytes,
         items_max: usize,
-    ) -> Result<(Vec<(Bytes, Bytes)>, bool), Unreadable> {
+    ) -> Result<(Vec<(Bytes, Bytes)>, bool), UnreadableError> {
         let range = self.records.range(start.clone()..);
         let mut range = range.take_while(|(key, _)| end.is_empty() || *key < end);
         let mut items = Vec::new();
@@ -48,7 +48,7 @@ impl FakeDisk {
             if self.unreadable.as_ref() == Some(key) {
                 if items.is_empty() {
                     let reason = "corrupt".to_owned();
-                    return Err(Unreadable { reason });
+                    return Err(UnreadableError { reason });
                 }
                 return Ok((items, true));
             }
@@ -151,7 +151,7 @@ impl ForestFixture {
             Some(old) => LocalRecord::decode(&record_key, &old),
         };
         if notify {
-            let change = RecordChange {
+            let change = CompletedRecordWrite {
                 location: (&record_key).into(),
                 old,
                 new,
@@ -166,7 +166,11 @@ impl ForestFixture {
     }
 
     /// Runs one scan command. `between` runs after the disk has read the page, before the forest gets it.
-    fn scan_page(&mut self, command: Command, between: impl FnOnce(&mut Self)) -> PageFindings {
+    fn scan_page(
+        &mut self,
+        command: Command,
+        between: impl FnOnce(&mut Self),
+    ) -> ScannedPageSummary {
         let Command::Scan { io_id, bounds, .. } = command else {
             unreachable!("a forest only scans")
         };
@@ -204,9 +208,12 @@ impl ForestFixture {
             .disk
             .scan(&Bytes::new(), &Bytes::new(), usize::MAX)
             .unwrap();
-        let differs =
-            self.forest
-                .find_mismatch(&self.secret, NodeId::new(1), &items, &self.catalogue);
+        let differs = self.forest.verify_trees_against_records(
+            &self.secret,
+            NodeId::new(1),
+            &items,
+            &self.catalogue,
+        );
         assert_eq!(differs, None);
     }
 }
@@ -224,7 +231,7 @@ fn merkle_tree_is_built_from_store_and_tracks_writes() {
     }
     assert!(!fixture.forest.is_built());
     fixture.scan_all();
-    assert!(fixture.forest.is_up_to_date());
+    assert!(fixture.forest.are_all_leaves_current());
     fixture.assert_matches_disk();
     for (n, token) in (1_000..).zip(tokens().step_by(7)) {
         fixture.put(token, n, true);
@@ -293,7 +300,7 @@ fn audit_detects_lost_corrupt_and_replaced_records() {
     let absent = MerkleTrie::default();
     let trie = fixture.forest.trie(Placement::new(3)).unwrap_or(&absent);
     assert_ne!(
-        trie.leaf_hash(Depth::MIN.leaf_of(7 << 55)),
+        trie.leaf_hash(Depth::MIN.leaf_of_token(7 << 55)),
         0,
         "unreadable is not absent"
     );
@@ -318,7 +325,7 @@ fn unreadable_leaf_is_bisected_and_gets_distinct_hash() {
         fixture.put(token, n, false);
     }
     fixture.scan_all();
-    let leaf = Depth::MIN.leaf_of(200 << 55);
+    let leaf = Depth::MIN.leaf_of_token(200 << 55);
     let intact = fixture
         .forest
         .trie(Placement::new(3))

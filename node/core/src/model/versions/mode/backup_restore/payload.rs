@@ -8,7 +8,7 @@ use crate::model::versions::{mode::counter::expiry::IncrementArgs, retry_status:
 /// The validated parts of a restore request beyond its first value, such as siblings and conflicts.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct RestorePayload {
-    pub(crate) restore_as: RestoreAs,
+    pub(crate) restore_as: RestoreMethod,
     pub(super) siblings: Vec<RestoredSibling>,
     pub(super) conflicts: Conflicts,
     /// The time by which the values rank against concurrent writes, in Unix milliseconds.
@@ -18,7 +18,7 @@ pub(crate) struct RestorePayload {
 
 /// How restored values are written, depending on the bucket's mode.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum RestoreAs {
+pub(crate) enum RestoreMethod {
     /// Each value becomes one version.
     Versions,
     /// The value becomes a single increment.

@@ -6,12 +6,14 @@
 use quorate_ring::NodeUuid;
 use xxhash_rust::xxh3::Xxh3;
 
-use super::state::{CompactedBase, CompactionRound, Counter, Increment, IncrementCopies, Shard};
+use super::state::{
+    CompactedBase, CompactionRound, Counter, DuplicateIncrementDots, IncrementIdentity, Shard,
+};
 use crate::model::versions::dot::Actor;
 
 impl Counter {
     /// A cheap test of whether the counter may need compaction once its entries are old enough.
-    pub(crate) fn may_compact(&self) -> bool {
+    pub(crate) fn may_need_compaction(&self) -> bool {
         self.shards.len() > 1 || !self.duplicates.is_empty()
     }
 
@@ -77,7 +79,7 @@ impl Counter {
     fn compacted_duplicates<'a>(
         &'a self,
         base: &'a CompactedBase,
-    ) -> impl Iterator<Item = (&'a Increment, &'a IncrementCopies)> {
+    ) -> impl Iterator<Item = (&'a IncrementIdentity, &'a DuplicateIncrementDots)> {
         let duplicates = self.duplicates.iter();
         duplicates.filter(|(_, duplicate)| duplicate.at_ms <= base.upto_ms)
     }
@@ -92,11 +94,11 @@ impl Counter {
             return None;
         }
         let mut hash = Xxh3::new();
-        hash_round(&mut hash, self.base.round);
+        hash_compaction_round(&mut hash, self.base.round);
         self.compacted_shards(base)
             .for_each(|shard| hash_shard(&mut hash, shard));
         self.compacted_duplicates(base)
-            .for_each(|duplicate| hash_duplicate(&mut hash, duplicate));
+            .for_each(|duplicate| hash_duplicate_increment(&mut hash, duplicate));
         Some(hash.digest128())
     }
 
@@ -122,9 +124,9 @@ impl Counter {
         }
         self.duplicates
             .iter()
-            .for_each(|duplicate| hash_duplicate(&mut hash, duplicate));
+            .for_each(|duplicate| hash_duplicate_increment(&mut hash, duplicate));
         for round in [self.base.round, self.voted_round, self.base_deleted] {
-            hash_round(&mut hash, round);
+            hash_compaction_round(&mut hash, round);
         }
         hash.update(&self.deleted_ms.to_le_bytes());
         hash.update(&self.expired_until.0.to_le_bytes());
@@ -132,7 +134,7 @@ impl Counter {
     }
 }
 
-fn hash_round(hash: &mut Xxh3, round: CompactionRound) {
+fn hash_compaction_round(hash: &mut Xxh3, round: CompactionRound) {
     hash.update(&round.epoch.to_le_bytes());
     hash.update(&round.number.to_le_bytes());
 }
@@ -147,7 +149,10 @@ fn hash_shard(hash: &mut Xxh3, shard: &Shard) {
     hash.update(&shard.deleted.n.to_le_bytes());
 }
 
-fn hash_duplicate(hash: &mut Xxh3, (increment, duplicate): (&Increment, &IncrementCopies)) {
+fn hash_duplicate_increment(
+    hash: &mut Xxh3,
+    (increment, duplicate): (&IncrementIdentity, &DuplicateIncrementDots),
+) {
     hash.update(&increment.op.to_bytes());
     for dot in &duplicate.dots {
         hash_actor(hash, dot.actor);

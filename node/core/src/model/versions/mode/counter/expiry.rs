@@ -4,7 +4,9 @@
 //! started counting concurrently, or if the TTL was shortened. A single expiry time per counter would be
 //! wrong: a merge would carry the counts of an expired window into the next one.
 
-use super::state::{Counter, Increment, IncrementCopies, Shard, TtlWindowEnd, TtlWindowSums};
+use super::state::{
+    Counter, DuplicateIncrementDots, IncrementIdentity, Shard, TtlWindowEnd, TtlWindowSums,
+};
 use crate::model::versions::dot::{Actor, Dot};
 
 /// The arguments of an increment.
@@ -12,12 +14,12 @@ use crate::model::versions::dot::{Actor, Dot};
 pub(crate) struct IncrementArgs {
     pub(crate) amount: i64,
     /// The lifetime of the new TTL window, if this increment starts one.
-    pub(crate) lifetime: WindowLifetime,
+    pub(crate) lifetime: TtlWindowLifetime,
 }
 
 /// The lifetime of a counter's new TTL window: the group of increments that expire together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum WindowLifetime {
+pub enum TtlWindowLifetime {
     /// The window ends after this many milliseconds.
     Ttl(u64),
     /// The window ends at this fixed time.
@@ -35,7 +37,7 @@ impl Counter {
     pub(super) fn sums_by_window<'a>(
         &self,
         shards: impl Iterator<Item = &'a Shard>,
-        duplicates: impl Iterator<Item = (&'a Increment, &'a IncrementCopies)>,
+        duplicates: impl Iterator<Item = (&'a IncrementIdentity, &'a DuplicateIncrementDots)>,
     ) -> TtlWindowSums {
         let mut sums = TtlWindowSums::new();
         if self.base_deleted < self.base.round {
@@ -46,7 +48,7 @@ impl Counter {
             *sum = sum.wrapping_add(amount);
         };
         for shard in shards.filter(|shard| shard.is_live()) {
-            add(shard.window_end, shard.net_total());
+            add(shard.window_end, shard.total_minus_deleted());
         }
         for (increment, duplicate) in duplicates.filter(|(_, duplicate)| duplicate.dots.len() > 1) {
             for end in self.duplicate_increment_expiries(duplicate) {
@@ -59,7 +61,10 @@ impl Counter {
 
     /// For an increment that was applied more than once, returns the expiry times of the copies to subtract.
     /// Only the copy that expires first counts, and none does if any copy was deleted.
-    fn duplicate_increment_expiries(&self, duplicate: &IncrementCopies) -> Vec<TtlWindowEnd> {
+    fn duplicate_increment_expiries(
+        &self,
+        duplicate: &DuplicateIncrementDots,
+    ) -> Vec<TtlWindowEnd> {
         let end = |dot: &Dot| {
             // A copy that was compacted cannot be subtracted, so it is the one that counts.
             let Some(shard) = self.shards.get(&dot.actor) else {
@@ -83,13 +88,13 @@ impl Counter {
 
     /// Returns the end of a TTL window that starts at `now_ms`: the latest expiry for a new increment.
     #[must_use]
-    pub fn new_window_end(&self, now_ms: u64, lifetime: WindowLifetime) -> TtlWindowEnd {
+    pub fn new_window_end(&self, now_ms: u64, lifetime: TtlWindowLifetime) -> TtlWindowEnd {
         match lifetime {
             // The previous window may have been expired by a node whose clock is ahead of this node's.
-            WindowLifetime::Ttl(ttl_ms) => {
+            TtlWindowLifetime::Ttl(ttl_ms) => {
                 TtlWindowEnd(now_ms.max(self.expired_until.0).saturating_add(ttl_ms))
             }
-            WindowLifetime::Until(end) => end,
+            TtlWindowLifetime::Until(end) => end,
         }
     }
 

@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | [`Shard`] of an actor | dot count `n`, total, [`TtlWindowEnd`] and last increments | higher `n` |
 //! | [`ShardTotal`] of a shard | the `n` and total that a delete saw | higher `n` |
-//! | [`IncrementCopies`] of an operation | the dots under which it was applied | union |
+//! | [`DuplicateIncrementDots`] of an operation | the dots under which it was applied | union |
 //! | [`CompactedBase`] | for each window, the sum of the compacted shards and duplicates | higher round |
 //! | `voted_round`, `base_deleted`, `deleted_ms`, `expired_until` | two rounds and two times | maximum |
 //!
@@ -17,7 +17,7 @@
 //! to a TTL window, and counts only if that window ends after `expired_until`.
 //!
 //! Only its actor changes a shard, so this is a PN-counter (Shapiro, Preguiça, Baquero, Zawirski). An
-//! increment that was applied twice stays in both shards, and a *duplicate* entry ([`IncrementCopies`])
+//! increment that was applied twice stays in both shards, and a *duplicate* entry ([`DuplicateIncrementDots`])
 //! subtracts the surplus. Sums wrap at 64 bits. No rule assumes a quorum.
 //!
 //! `versions::new_actor_rules` retires actors, and `maintain::gc` gets the owners to agree on a compaction.
@@ -31,7 +31,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::versions::{
     dot::{Actor, Dot, OpHash},
-    last_op_per_writer::{self, OpIdRetention, TimestampedOp, WRITERS_MAX},
+    last_op_per_writer::{self, RetentionDecision, TimestampedOp, WRITERS_MAX},
 };
 
 /// Maximum number of duplicate entries in a counter. An increment that would add another is rejected.
@@ -85,7 +85,7 @@ pub struct CompactionRound {
 
 /// Identifies an increment and all its retries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Increment {
+pub struct IncrementIdentity {
     /// The hash of its operation id.
     pub op: OpHash,
     /// The amount added; may be negative.
@@ -98,7 +98,7 @@ pub struct RecentIncrement {
     /// The sequence number of the increment's dot.
     pub n: u64,
     /// The increment's operation id and amount.
-    pub increment: Increment,
+    pub increment: IncrementIdentity,
     /// When it was first sent, in Unix milliseconds.
     pub at_ms: u64,
 }
@@ -144,7 +144,7 @@ impl Shard {
             .is_some_and(|last| self.deleted.n < last.n)
     }
 
-    pub(super) fn net_total(&self) -> i64 {
+    pub(super) fn total_minus_deleted(&self) -> i64 {
         self.current.total.wrapping_sub(self.deleted.total)
     }
 
@@ -155,7 +155,7 @@ impl Shard {
         new: RecentIncrement,
         recent_max: usize,
         capacity: usize,
-        ack_state: impl Fn(u64) -> AckState,
+        ack_state: impl Fn(u64) -> IncrementAckState,
     ) -> Result<Vec<RecentIncrement>, CounterRejection> {
         // Eviction needs a sort, so it runs only once every few increments.
         let is_due = new.n.is_multiple_of(recent_max as u64 / 8 + 1)
@@ -171,15 +171,15 @@ impl Shard {
             &dates, since_ms, capacity,
         )) {
             let ack_state = ack_state(old.n);
-            pending += usize::from(ack_state == AckState::Pending);
-            if ack_state == AckState::Pending || retention == OpIdRetention::InTable {
+            pending += usize::from(ack_state == IncrementAckState::Pending);
+            if ack_state == IncrementAckState::Pending || retention == RetentionDecision::InTable {
                 kept.push(*old);
                 continue;
             }
-            if retention == OpIdRetention::Evicted {
+            if retention == RetentionDecision::Evicted {
                 self.dedup_horizon_ms = self.dedup_horizon_ms.max(old.at_ms);
             }
-            unacknowledged.extend((ack_state == AckState::Unacknowledged).then_some(old));
+            unacknowledged.extend((ack_state == IncrementAckState::Unacknowledged).then_some(old));
         }
         if pending + young.len() >= RECENT_INCREMENTS_MAX {
             return Err(CounterRejection::TooManyInFlight);
@@ -198,14 +198,14 @@ impl Shard {
 
 /// The dots of an increment that retries may have applied more than once. Used to subtract the surplus.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct IncrementCopies {
+pub struct DuplicateIncrementDots {
     /// The newest time among its copies, in Unix milliseconds.
     pub at_ms: u64,
     /// The dots of its copies.
     pub dots: BTreeSet<Dot>,
 }
 
-impl IncrementCopies {
+impl DuplicateIncrementDots {
     fn from_recent_increment(actor: Actor, listed: &RecentIncrement) -> Self {
         let n = listed.n;
         let at_ms = listed.at_ms;
@@ -221,7 +221,7 @@ impl IncrementCopies {
 
 /// The causal context of a counter read. A delete with this context removes exactly the increments read.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct CounterContext {
+pub struct CounterCausalContext {
     /// The state of each shard, ascending by actor.
     pub shards: Vec<(Actor, ShardTotal)>,
     /// The last compaction round that was voted on.
@@ -232,7 +232,7 @@ pub struct CounterContext {
 
 /// Whether the coordinator has acknowledged an increment to its client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum AckState {
+pub enum IncrementAckState {
     /// The increment is still in progress.
     Pending,
     /// The coordinator has reported success to the client.
@@ -266,7 +266,7 @@ pub struct Counter {
     /// Each actor's contribution to the value.
     pub shards: BTreeMap<Actor, Shard>,
     /// The increments that retries may have applied twice. All are newer than `base.upto_ms`.
-    pub duplicates: BTreeMap<Increment, IncrementCopies>,
+    pub duplicates: BTreeMap<IncrementIdentity, DuplicateIncrementDots>,
     /// The total of the shards and duplicate entries that were compacted.
     pub base: CompactedBase,
     /// The last compaction round on which an owner has voted.
@@ -304,14 +304,18 @@ impl Counter {
     }
 
     /// True if tracking all unacknowledged increments of `actor` would exceed [`DUPLICATE_INCREMENTS_MAX`].
-    pub fn nears_duplicate_limit(&self, actor: Actor, ack_state: impl Fn(Dot) -> AckState) -> bool {
+    pub fn nears_duplicate_limit(
+        &self,
+        actor: Actor,
+        ack_state: impl Fn(Dot) -> IncrementAckState,
+    ) -> bool {
         let capacity = DUPLICATE_INCREMENTS_MAX.saturating_sub(self.duplicates.len());
         let shard = self
             .shards
             .get(&actor)
             .filter(|shard| capacity < shard.recent.len());
         let is_unacknowledged = |listed: &&RecentIncrement| {
-            ack_state(Dot { actor, n: listed.n }) == AckState::Unacknowledged
+            ack_state(Dot { actor, n: listed.n }) == IncrementAckState::Unacknowledged
         };
         shard.is_some_and(|shard| capacity < shard.recent.iter().filter(is_unacknowledged).count())
     }
@@ -355,7 +359,7 @@ impl Counter {
     }
 
     /// Searches all shards for copies of `increments`, and records those found in `duplicates` as needed.
-    fn record_duplicates(&mut self, increments: &BTreeSet<Increment>) {
+    fn record_duplicates(&mut self, increments: &BTreeSet<IncrementIdentity>) {
         let mut copies = Vec::new();
         for (actor, shard) in self.shards.iter().filter(|_| !increments.is_empty()) {
             // Skip copies that compaction has already corrected for, or they would be subtracted twice.
@@ -372,7 +376,9 @@ impl Counter {
             if copies.len() > 1 || self.duplicates.contains_key(&increment) {
                 let duplicate = self.duplicates.entry(increment).or_default();
                 for (listed, actor) in copies {
-                    duplicate.merge(&IncrementCopies::from_recent_increment(*actor, listed));
+                    duplicate.merge(&DuplicateIncrementDots::from_recent_increment(
+                        *actor, listed,
+                    ));
                 }
             }
         }
@@ -408,9 +414,9 @@ impl Counter {
     /// # Errors
     ///
     /// `AlreadyApplied` or `OpIdReused` if the id is remembered, and `TooOld` if it may have been forgotten.
-    pub fn check_retry(
+    pub fn check_retry_is_safe(
         &self,
-        increment: Increment,
+        increment: IncrementIdentity,
         at_ms: u64,
         is_resent: bool,
     ) -> Result<(), CounterRejection> {
@@ -432,11 +438,11 @@ impl Counter {
     pub fn apply_increment(
         &mut self,
         actor: Actor,
-        increment: Increment,
+        increment: IncrementIdentity,
         at_ms: u64,
         is_resent: bool,
         recent_max: usize,
-        ack_state: impl Fn(Dot) -> AckState,
+        ack_state: impl Fn(Dot) -> IncrementAckState,
     ) -> Result<Dot, CounterRejection> {
         let duplicates_before = self.duplicates.len();
         let dot = self.next_dot(actor);
@@ -459,7 +465,9 @@ impl Counter {
             .filter(|recent| self.base.upto_ms < recent.at_ms)
         {
             let duplicate = self.duplicates.entry(recent.increment).or_default();
-            duplicate.merge(&IncrementCopies::from_recent_increment(actor, recent));
+            duplicate.merge(&DuplicateIncrementDots::from_recent_increment(
+                actor, recent,
+            ));
         }
         let fits = self.duplicates.len() <= DUPLICATE_INCREMENTS_MAX.max(duplicates_before);
         fits.then_some(dot)
@@ -476,9 +484,9 @@ impl Counter {
 
     /// Returns the context with which a later delete removes exactly the increments in this state.
     #[must_use]
-    pub fn causal_context(&self) -> CounterContext {
+    pub fn causal_context(&self) -> CounterCausalContext {
         let shards = self.shards.iter();
-        CounterContext {
+        CounterCausalContext {
             shards: shards
                 .map(|(actor, shard)| (*actor, shard.current))
                 .collect(),
@@ -492,7 +500,7 @@ impl Counter {
     /// # Errors
     ///
     /// `BehindContext` if this state lacks some of them; `OutdatedContext` if they may have been compacted.
-    pub fn delete(&mut self, seen: &CounterContext) -> Result<(), CounterRejection> {
+    pub fn delete(&mut self, seen: &CounterCausalContext) -> Result<(), CounterRejection> {
         if seen.voted_round < self.voted_round {
             return Err(CounterRejection::OutdatedContext);
         }
@@ -511,7 +519,7 @@ impl Counter {
         Ok(())
     }
 
-    fn delete_seen_increments(&mut self, seen: &CounterContext) {
+    fn delete_seen_increments(&mut self, seen: &CounterCausalContext) {
         for (actor, tally) in &seen.shards {
             if let Some(shard) = self.shards.get_mut(actor) {
                 shard.deleted = shard.deleted.max(*tally);

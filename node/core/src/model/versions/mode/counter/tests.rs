@@ -38,7 +38,7 @@ impl ModelReplica {
     }
 
     fn read(&self, now_ms: u64) -> Option<i64> {
-        let state = self.state.as_ref()?.visible_at(now_ms);
+        let state = self.state.as_ref()?.state_visible_at(now_ms);
         let (_, version) = state.live_values(now_ms).next()?;
         str::from_utf8(version.value.as_ref()?)
             .unwrap()
@@ -72,7 +72,7 @@ struct CounterModel {
     recent_max: usize,
     /// The current time, used only for expiry.
     now_ms: u64,
-    lifetime: WindowLifetime,
+    lifetime: TtlWindowLifetime,
 }
 
 fn amount(op: u32) -> i64 {
@@ -100,7 +100,7 @@ impl CounterModel {
             last_retired_op: 0,
             recent_max,
             now_ms: 1,
-            lifetime: WindowLifetime::Until(TtlWindowEnd::NEVER_EXPIRES),
+            lifetime: TtlWindowLifetime::Until(TtlWindowEnd::NEVER_EXPIRES),
         };
         for step in history
             .split("; ")
@@ -172,8 +172,8 @@ impl CounterModel {
             "tick" => self.now_ms += 1,
             "ttl" => {
                 self.lifetime = words[1].parse().map_or(
-                    WindowLifetime::Until(TtlWindowEnd::NEVER_EXPIRES),
-                    WindowLifetime::Ttl,
+                    TtlWindowLifetime::Until(TtlWindowEnd::NEVER_EXPIRES),
+                    TtlWindowLifetime::Ttl,
                 );
             }
             "expire" => {
@@ -193,7 +193,7 @@ impl CounterModel {
             .sent_ops
             .get(&op)
             .is_some_and(|is_acknowledged| !is_retry || *is_acknowledged && self.recent_max == 1);
-        let increment = Increment {
+        let increment = IncrementIdentity {
             op: OpHash::new(op.into()),
             amount: amount(op),
         };
@@ -201,7 +201,9 @@ impl CounterModel {
         let mut counter = replica.counter();
         if op <= self.last_retired_op
             || is_beyond
-            || counter.check_retry(increment, op.into(), is_retry).is_err()
+            || counter
+                .check_retry_is_safe(increment, op.into(), is_retry)
+                .is_err()
         {
             return;
         }
@@ -219,9 +221,9 @@ impl CounterModel {
         assert!(self.now_ms < end.0 && end <= fresh, "{counter:?}");
         let ack_state = |dot| {
             if self.unacknowledged.contains(&dot) {
-                AckState::Unacknowledged
+                IncrementAckState::Unacknowledged
             } else {
-                AckState::Acknowledged
+                IncrementAckState::Acknowledged
             }
         };
         let dot = counter
@@ -251,7 +253,7 @@ impl CounterModel {
         let dot_allocator = &mut self.nodes[node].0;
         *dot_allocator = DotAllocator::new(
             uuid(node),
-            dot_allocator.allocate_epoch().unwrap(),
+            dot_allocator.allocate_actor_epoch().unwrap(),
             u64::MAX,
         );
     }
@@ -315,7 +317,7 @@ impl CounterModel {
         let directories: Vec<_> = (0..OWNERS).map(uuid).collect();
         let first = self.nodes[0].1.counter();
         let mut base = first.propose_compaction(&directories, self.last_retired_op.into())?;
-        base.round.number = self.nodes[0].0.allocate_epoch().ok()?;
+        base.round.number = self.nodes[0].0.allocate_actor_epoch().ok()?;
         for (dot_allocator, replica) in &mut self.nodes[..OWNERS] {
             let mut counter = replica.counter();
             let is_counting = counter
@@ -400,7 +402,7 @@ fn increment_id_is_evicted_only_if_old_and_acknowledged() {
         uuid: NodeUuid::new(1),
         epoch: 1,
     };
-    let increment = |op| Increment {
+    let increment = |op| IncrementIdentity {
         op: OpHash::new(op),
         amount: 1,
     };
@@ -408,31 +410,31 @@ fn increment_id_is_evicted_only_if_old_and_acknowledged() {
     for (age_ms, ack_state, is_resent, retry) in [
         (
             kept_ms,
-            AckState::Acknowledged,
+            IncrementAckState::Acknowledged,
             false,
             CounterRejection::AlreadyApplied,
         ),
         (
             kept_ms + 1,
-            AckState::Acknowledged,
+            IncrementAckState::Acknowledged,
             false,
             CounterRejection::TooOld,
         ),
         (
             kept_ms + 1,
-            AckState::Acknowledged,
+            IncrementAckState::Acknowledged,
             true,
             CounterRejection::AlreadyApplied,
         ),
         (
             kept_ms + 1,
-            AckState::Unacknowledged,
+            IncrementAckState::Unacknowledged,
             false,
             CounterRejection::AlreadyApplied,
         ),
         (
             kept_ms + 1,
-            AckState::Pending,
+            IncrementAckState::Pending,
             false,
             CounterRejection::AlreadyApplied,
         ),
@@ -443,7 +445,10 @@ fn increment_id_is_evicted_only_if_old_and_acknowledged() {
                 .apply_increment(actor, new, at_ms, is_resent, 1, |_| ack_state)
                 .unwrap();
         }
-        assert_eq!(counter.check_retry(increment(1), 1, true), Err(retry));
+        assert_eq!(
+            counter.check_retry_is_safe(increment(1), 1, true),
+            Err(retry)
+        );
     }
 }
 
@@ -495,7 +500,9 @@ fn slow_clock_does_not_revive_expired_window() {
     let (_, replica) = &world.nodes[1];
     assert_eq!(replica.read(1), None);
     assert_eq!(
-        replica.counter().new_window_end(1, WindowLifetime::Ttl(2)),
+        replica
+            .counter()
+            .new_window_end(1, TtlWindowLifetime::Ttl(2)),
         TtlWindowEnd(5)
     );
 }

@@ -5,7 +5,7 @@
 //! its own document, and accepts the result only if it has the hash of the sender's.
 
 use super::{
-    resolved_view::View,
+    resolved_view::ResolvedDocument,
     state::{DeltaOmittedFields, Document, Expiry, Field, FieldEntry},
 };
 use crate::model::versions::{version_set::VersionSet, version_vector::VersionVector};
@@ -14,11 +14,13 @@ impl VersionSet {
     /// Reduces this delta to the fields that differ from `before`. Does nothing unless both states are
     /// documents with a value.
     pub(crate) fn omit_unchanged_fields(&mut self, before: &Self) {
-        let (Some((new, hash)), Some((old, _))) = (self.live_document(), before.live_document())
-        else {
+        let (Some((new, hash)), Some((old, _))) = (
+            self.live_document_and_hash(),
+            before.live_document_and_hash(),
+        ) else {
             return;
         };
-        let expiry = View::from_document(new)
+        let expiry = ResolvedDocument::from_document(new)
             .expiry()
             .unwrap_or(Expiry::NO_EXPIRY);
         let Some(root) = diff_fields(&old.root, &new.root, expiry) else {
@@ -55,19 +57,19 @@ impl VersionSet {
         };
         let mut whole = local.document().cloned().unwrap_or_default();
         whole.deleted_at_ms = partial.deleted_at_ms;
-        whole.root.change_entries(&|entries| {
+        whole.root.update_entries_recursively(&|entries| {
             for entry in entries {
                 entry.expiry = omitted.expiry;
             }
         });
         apply_changes(&mut whole.root, &partial.root);
         self.set_document(whole.into());
-        self.live_document()
+        self.live_document_and_hash()
             .is_some_and(|(_, hash)| hash == omitted.hash)
     }
 
     /// Returns the document and its hash if it has a value; only then does the hash reflect expired entries.
-    fn live_document(&self) -> Option<(&Document, u64)> {
+    fn live_document_and_hash(&self) -> Option<(&Document, u64)> {
         let (dot, _) = self
             .siblings()
             .find(|(_, version)| version.value.is_some())?;
@@ -113,7 +115,7 @@ fn diff_fields(old: &Field, new: &Field, expiry: Expiry) -> Option<Field> {
 
 fn apply_changes(field: &mut Field, changes: &Field) {
     field.entries.clone_from(&changes.entries);
-    field.add_children(changes.children.iter().map(|child| &child.name[..]));
+    field.add_missing_children(changes.children.iter().map(|child| &child.name[..]));
     for child in &changes.children {
         if let Ok(at) = field.child_index(&child.name) {
             apply_changes(&mut field.children[at], child);

@@ -5,8 +5,8 @@ use smallvec::SmallVec;
 
 use super::{
     field_hashes::{FieldHashes, FieldsReadByClient, PathHash},
-    resolved_view::{View, VisibleValue},
-    state::{EntryOrigin, Expiry, Field, FieldContent, FieldEntry, RequestTag},
+    resolved_view::{ResolvedDocument, VisibleValue},
+    state::{Expiry, Field, FieldContent, FieldEntry, OriginatingWrite, RequestDedupTag},
 };
 use crate::model::{
     json::{FIELD_LIMIT_SLACK_FACTOR, FIELDS_MAX, Json, Object},
@@ -18,7 +18,7 @@ pub(super) const MERGED_DOCUMENT_FIELDS_MAX: usize = FIELD_LIMIT_SLACK_FACTOR as
 
 /// The kind of a write to a document, with its options and size limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Edit {
+pub(crate) struct EditOptions {
     pub(crate) kind: EditKind,
     /// True if the write gives an existing document a new expiry.
     pub(crate) sets_expiry: bool,
@@ -55,7 +55,7 @@ impl EditKind {
 
 /// Which existing field values (entries) a write may replace.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum ReplaceScope<'a> {
+pub(super) enum ReplaceableEntries<'a> {
     Nothing,
     /// The entries that the write's causal context covers.
     InContext(&'a VersionVector),
@@ -67,11 +67,11 @@ pub(super) enum ReplaceScope<'a> {
 /// Recovers the fields that the client read before putting `new` from its context's hashes, if possible.
 pub(super) fn fields_read_by_client(
     read: &FieldHashes,
-    stored: View<'_>,
+    stored: ResolvedDocument<'_>,
     new: &Object,
 ) -> Option<FieldsReadByClient> {
     if !read.is_xor_compressed() {
-        return Some(read.to_read_fields());
+        return Some(read.to_fields_read_by_client());
     }
     let mut fields = Vec::new();
     collect_fields(new, PathHash::ROOT, &mut fields);
@@ -94,9 +94,9 @@ fn collect_fields<'a>(object: &'a Object, path: PathHash, out: &mut Vec<(PathHas
 /// Applies one write recursively to the fields of a document.
 pub(super) struct Editor<'a> {
     pub(super) kind: EditKind,
-    pub(super) origin: EntryOrigin,
+    pub(super) origin: OriginatingWrite,
     pub(super) expiry: Expiry,
-    pub(super) scope: ReplaceScope<'a>,
+    pub(super) scope: ReplaceableEntries<'a>,
     /// True if the write also replaces expired entries, which a renewal elsewhere could bring back.
     pub(super) replaces_expired: bool,
     pub(super) read_fields: Option<FieldsReadByClient>,
@@ -115,24 +115,26 @@ impl Editor<'_> {
                 self.write_children(root, PathHash::ROOT, object);
                 self.set(root, FieldContent::Object);
             }
-            EditKind::Delete => self.remove(root),
+            EditKind::Delete => self.remove_replaceable_entries(root),
             EditKind::NoOpDelete | EditKind::Renew => {}
         }
     }
 
     /// Returns true if some field was set.
     fn write_children(&self, field: &mut Field, path: PathHash, object: &Object) -> bool {
-        field.add_children(object.keys().map(String::as_bytes));
+        field.add_missing_children(object.keys().map(String::as_bytes));
         let mut values = object.iter().peekable();
         let mut is_set = false;
         field.children.retain_mut(|child| {
             match values.next_if(|(name, _)| child.name == name.as_bytes()) {
-                Some((_, value)) if self.kind.is_patch() && value.is_null() => self.remove(child),
+                Some((_, value)) if self.kind.is_patch() && value.is_null() => {
+                    self.remove_replaceable_entries(child)
+                }
                 Some((name, value)) => {
                     is_set |= self.write(child, path.child_path_hash(name.as_bytes()), value);
                 }
                 None if matches!(self.kind, EditKind::Put | EditKind::PutAllFields) => {
-                    self.remove(child);
+                    self.remove_replaceable_entries(child);
                 }
                 None => {}
             }
@@ -149,7 +151,7 @@ impl Editor<'_> {
                     return false;
                 }
                 field.children.retain_mut(|child| {
-                    self.remove(child);
+                    self.remove_replaceable_entries(child);
                     !child.is_empty()
                 });
                 // Copy the value, because a slice would pin the whole request buffer.
@@ -175,24 +177,24 @@ impl Editor<'_> {
         read.contains(path, value.leaf_json_text())
     }
 
-    fn may_replace(&self, entry: &FieldEntry) -> bool {
+    fn may_replace_entry(&self, entry: &FieldEntry) -> bool {
         if entry.content == FieldContent::Expired && !self.replaces_expired {
             return false;
         }
         match self.scope {
-            ReplaceScope::Nothing => false,
-            ReplaceScope::InContext(vector) => vector.covers(entry.origin.dot),
-            ReplaceScope::Earlier => {
+            ReplaceableEntries::Nothing => false,
+            ReplaceableEntries::InContext(vector) => vector.covers(entry.origin.dot),
+            ReplaceableEntries::Earlier => {
                 entry.is_superseded || entry.origin.date_ms <= self.origin.date_ms
             }
-            ReplaceScope::All => true,
+            ReplaceableEntries::All => true,
         }
     }
 
     /// Removes the entries that the write may replace from a field and all its descendants.
-    fn remove(&self, field: &mut Field) {
-        field.change_entries(&|entries| {
-            let seen = request_tags_of(entries, |entry| self.may_replace(entry));
+    fn remove_replaceable_entries(&self, field: &mut Field) {
+        field.update_entries_recursively(&|entries| {
+            let seen = request_tags_of(entries, |entry| self.may_replace_entry(entry));
             entries.retain(|entry| !seen.contains(&entry.origin.tag));
         });
     }
@@ -202,21 +204,21 @@ impl Editor<'_> {
     fn set(&self, field: &mut Field, content: FieldContent) {
         let entries = &mut field.entries;
         let unseen_leaves = request_tags_of(entries, |entry| {
-            entry.content != FieldContent::Object && !self.may_replace(entry)
+            entry.content != FieldContent::Object && !self.may_replace_entry(entry)
         });
         // One entry suffices to mark a field as an object, so the others are replaced even if unseen. Keep
         // those that hide an unseen value, which would reappear if a retry of this write were replaced.
         let is_redundant = |entry: &FieldEntry| {
             content == FieldContent::Object
                 && entry.content == content
-                && !matches!(self.scope, ReplaceScope::Earlier)
+                && !matches!(self.scope, ReplaceableEntries::Earlier)
                 && !entry
                     .supersedes
                     .iter()
                     .any(|tag| unseen_leaves.contains(tag))
         };
         let seen = request_tags_of(entries, |entry| {
-            self.may_replace(entry) || is_redundant(entry)
+            self.may_replace_entry(entry) || is_redundant(entry)
         });
         let ranks = entries.iter().map(|entry| entry.origin.conflict_rank());
         let highest = ranks.filter(|(_, tag)| seen.contains(tag)).max();
@@ -238,7 +240,7 @@ impl Editor<'_> {
         let replaced = entries
             .iter()
             .filter(|entry| seen.contains(&entry.origin.tag));
-        let mut hides: Vec<RequestTag> = replaced
+        let mut hides: Vec<RequestDedupTag> = replaced
             .flat_map(|entry| &entry.supersedes)
             .chain(&superseded)
             .copied()
@@ -266,7 +268,7 @@ impl Editor<'_> {
 fn request_tags_of(
     entries: &[FieldEntry],
     is_chosen: impl Fn(&FieldEntry) -> bool,
-) -> SmallVec<[RequestTag; 4]> {
+) -> SmallVec<[RequestDedupTag; 4]> {
     entries
         .iter()
         .filter(|entry| is_chosen(entry))

@@ -63,7 +63,7 @@ impl FieldHashes {
     }
 
     /// Returns the per-field hashes. Only valid if [`is_xor_compressed`](Self::is_xor_compressed) is false.
-    pub(super) fn to_read_fields(&self) -> FieldsReadByClient {
+    pub(super) fn to_fields_read_by_client(&self) -> FieldsReadByClient {
         FieldsReadByClient(self.0.clone())
     }
 

@@ -21,13 +21,13 @@ pub(super) enum VisibleValue<'a> {
 
 /// A document as its readers see it.
 #[derive(Clone, Copy)]
-pub(super) struct View<'a> {
+pub(super) struct ResolvedDocument<'a> {
     root: &'a Field,
     /// The time of the last write. Entries that had expired by then are not revived by that write's TTL.
     last_write_ms: u64,
 }
 
-impl<'a> View<'a> {
+impl<'a> ResolvedDocument<'a> {
     pub(super) fn from_document(document: &'a Document) -> Self {
         let root = &document.root;
         let times = root
@@ -147,7 +147,7 @@ impl<'a> View<'a> {
             if index > 0 {
                 out.push(b',');
             }
-            json::write_name(out, child.name());
+            json::write_quoted_field_name(out, child.name());
             out.push(b':');
             match visible {
                 VisibleValue::Object => self.write_object(child, out),
@@ -198,15 +198,20 @@ impl<'a> View<'a> {
     /// Returns the path hash and JSON text of each visible field.
     pub(super) fn visible_fields(self) -> Vec<(PathHash, &'a [u8])> {
         let mut fields = Vec::with_capacity(self.root.children.len());
-        self.collect_hashes(self.root, PathHash::ROOT, &mut fields);
+        self.collect_visible_fields(self.root, PathHash::ROOT, &mut fields);
         fields
     }
 
-    fn collect_hashes(self, field: &'a Field, path: PathHash, out: &mut Vec<(PathHash, &'a [u8])>) {
+    fn collect_visible_fields(
+        self,
+        field: &'a Field,
+        path: PathHash,
+        out: &mut Vec<(PathHash, &'a [u8])>,
+    ) {
         for (child, visible) in self.visible_children(field) {
             let path = path.child_path_hash(&child.name);
             out.push((path, visible.leaf_json_text()));
-            self.collect_hashes(child, path, out);
+            self.collect_visible_fields(child, path, out);
         }
     }
 }

@@ -1,7 +1,7 @@
 //! The state of a document, and its merge: an observed-remove map whose fields are multi-value registers.
 //!
 //! After a retry, two coordinators may apply one request under different dots. These *copies* share a
-//! [`RequestTag`], write the same paths, and count as one write. If a state knows a tag but has no entry with
+//! [`RequestDedupTag`], write the same paths, and count as one write. If a state knows a tag but has no entry with
 //! that tag in some field, it has replaced the field's value for every copy.
 
 use bytes::Bytes;
@@ -16,9 +16,9 @@ use crate::model::versions::{
 /// Identifies a request and its retries. Hashes the request as well as its id, since a client may reuse an
 /// id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct RequestTag(pub(crate) u64);
+pub(crate) struct RequestDedupTag(pub(crate) u64);
 
-impl RequestTag {
+impl RequestDedupTag {
     /// The tag shared by all [renewal entries](FieldEntry::for_ttl_renewal), which merges tell apart by dot
     /// only.
     const TTL_RENEWAL: Self = Self(0);
@@ -30,16 +30,16 @@ impl RequestTag {
 
 /// The write that has made an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct EntryOrigin {
+pub(crate) struct OriginatingWrite {
     pub(crate) dot: Dot,
-    pub(crate) tag: RequestTag,
+    pub(crate) tag: RequestDedupTag,
     /// The time of the first attempt, in Unix milliseconds.
     pub(crate) date_ms: u64,
 }
 
-impl EntryOrigin {
+impl OriginatingWrite {
     /// Orders concurrent values consistently across all fields. Readers see the value of the highest rank.
-    pub(super) const fn conflict_rank(&self) -> (u64, RequestTag) {
+    pub(super) const fn conflict_rank(&self) -> (u64, RequestDedupTag) {
         (self.date_ms, self.tag)
     }
 }
@@ -74,24 +74,24 @@ pub(crate) enum FieldContent {
 /// One of the concurrent values of a field.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct FieldEntry {
-    pub(crate) origin: EntryOrigin,
+    pub(crate) origin: OriginatingWrite,
     pub(crate) content: FieldContent,
     /// The document's expiry after the last write that has seen this entry.
     pub(crate) expiry: Expiry,
     /// True if a write of lower rank has replaced this entry. The entry is kept, hidden, because the retries
     /// of two writes can replace each other, which would otherwise lose both values.
     pub(crate) is_superseded: bool,
-    /// The tags of the superseded entries that this entry replaced. `View` decides which of them stay hidden.
-    pub(crate) supersedes: Box<[RequestTag]>,
+    /// The tags of the superseded entries that this entry replaced. `ResolvedDocument` decides which of them stay hidden.
+    pub(crate) supersedes: Box<[RequestDedupTag]>,
 }
 
 impl FieldEntry {
     /// Returns the root entry for a TTL renewal. It carries the new expiry even if concurrent writes replace
     /// all other entries. It is marked superseded and has no content, so it cannot undo a concurrent delete.
-    pub(super) fn for_ttl_renewal(origin: EntryOrigin, expiry: Expiry) -> Self {
+    pub(super) fn for_ttl_renewal(origin: OriginatingWrite, expiry: Expiry) -> Self {
         Self {
-            origin: EntryOrigin {
-                tag: RequestTag::TTL_RENEWAL,
+            origin: OriginatingWrite {
+                tag: RequestDedupTag::TTL_RENEWAL,
                 ..origin
             },
             content: FieldContent::Expired,
@@ -102,7 +102,7 @@ impl FieldEntry {
     }
 
     pub(super) fn is_ttl_renewal(&self) -> bool {
-        self.origin.tag == RequestTag::TTL_RENEWAL
+        self.origin.tag == RequestDedupTag::TTL_RENEWAL
     }
 }
 
@@ -137,16 +137,16 @@ pub(crate) struct DeltaOmittedFields {
 }
 
 /// The writes that one side of a merge has seen.
-pub(super) struct SeenWrites<'a> {
+pub(super) struct WritesSeenByMergeSide<'a> {
     pub(super) vector: &'a VersionVector,
     /// The request tags of the writes, sorted.
-    pub(super) tags: Vec<RequestTag>,
+    pub(super) tags: Vec<RequestDedupTag>,
 }
 
-impl SeenWrites<'_> {
+impl WritesSeenByMergeSide<'_> {
     /// True if this side has seen and replaced the other side's `entry`. `existing` is this side's field.
-    fn has_replaced(&self, entry: &FieldEntry, existing: &[FieldEntry]) -> bool {
-        let EntryOrigin { dot, tag, .. } = entry.origin;
+    fn has_replaced_entry(&self, entry: &FieldEntry, existing: &[FieldEntry]) -> bool {
+        let OriginatingWrite { dot, tag, .. } = entry.origin;
         if self.vector.covers(dot) {
             return existing.iter().all(|own| own.origin.dot != dot);
         }
@@ -177,7 +177,7 @@ impl Field {
     }
 
     /// Adds an empty child for each of the distinct `names` that has none.
-    pub(super) fn add_children<'a>(&mut self, names: impl Iterator<Item = &'a [u8]>) {
+    pub(super) fn add_missing_children<'a>(&mut self, names: impl Iterator<Item = &'a [u8]>) {
         let new: Vec<_> = names
             .filter(|name| self.child_index(name).is_err())
             .collect();
@@ -210,10 +210,13 @@ impl Field {
     }
 
     /// Changes the entries of this field and of all below it, and drops the fields that become empty.
-    pub(super) fn change_entries(&mut self, change: &impl Fn(&mut SmallVec<[FieldEntry; 1]>)) {
+    pub(super) fn update_entries_recursively(
+        &mut self,
+        change: &impl Fn(&mut SmallVec<[FieldEntry; 1]>),
+    ) {
         change(&mut self.entries);
         self.children.retain_mut(|child| {
-            child.change_entries(change);
+            child.update_entries_recursively(change);
             !child.is_empty()
         });
     }
@@ -221,9 +224,9 @@ impl Field {
     /// Merges the same field of another state into this one. Returns true if this one changed.
     pub(super) fn merge(
         &mut self,
-        ours: &SeenWrites<'_>,
+        ours: &WritesSeenByMergeSide<'_>,
         other: &Self,
-        theirs: &SeenWrites<'_>,
+        theirs: &WritesSeenByMergeSide<'_>,
     ) -> bool {
         let mut changed =
             self.entries != other.entries && self.merge_entries(ours, &other.entries, theirs);
@@ -232,7 +235,7 @@ impl Field {
             .clone()
             .eq(self.children.iter().map(|child| &child.name[..]))
         {
-            self.add_children(names);
+            self.add_missing_children(names);
         }
         let mut others = other.children.iter().peekable();
         let absent = Self::default();
@@ -246,17 +249,17 @@ impl Field {
 
     fn merge_entries(
         &mut self,
-        ours: &SeenWrites<'_>,
+        ours: &WritesSeenByMergeSide<'_>,
         other: &[FieldEntry],
-        theirs: &SeenWrites<'_>,
+        theirs: &WritesSeenByMergeSide<'_>,
     ) -> bool {
         let kept = self
             .entries
             .iter()
-            .filter(|entry| !theirs.has_replaced(entry, other));
+            .filter(|entry| !theirs.has_replaced_entry(entry, other));
         let taken = other
             .iter()
-            .filter(|entry| !ours.has_replaced(entry, &self.entries));
+            .filter(|entry| !ours.has_replaced_entry(entry, &self.entries));
         let mut both: SmallVec<[&FieldEntry; 4]> = kept.chain(taken).collect();
         // For equal dots, the last-set expiry wins, so a late renewal restores content that had expired.
         both.sort_by_key(|&entry| (entry.origin.dot, entry.expiry, &entry.content));

@@ -7,19 +7,20 @@ use quorate_wire::{Limit, OpIdParts};
 
 use super::{
     edit::{
-        Edit, EditKind, Editor, MERGED_DOCUMENT_FIELDS_MAX, ReplaceScope, fields_read_by_client,
+        EditKind, EditOptions, Editor, MERGED_DOCUMENT_FIELDS_MAX, ReplaceableEntries,
+        fields_read_by_client,
     },
-    resolved_view::{DocumentSize, View},
-    state::{Document, EntryOrigin, Expiry, FieldContent, FieldEntry, RequestTag},
+    resolved_view::{DocumentSize, ResolvedDocument},
+    state::{Document, Expiry, FieldContent, FieldEntry, OriginatingWrite, RequestDedupTag},
 };
 use crate::model::{
     json,
     versions::{
         causal_context::Context,
-        dot::short_hash,
-        dot_allocation::{ApplyOutcome, DotAllocator, VersionWrite, apply_client_write},
-        version_set::{VersionSet, superseded_op},
-        write_checks::{Precondition, Rejection, WriteChecks},
+        dot::short_request_hash,
+        dot_allocation::{ClientPutOrDelete, ClientWriteOutcome, DotAllocator, apply_client_write},
+        version_set::{VersionSet, superseded_op_entry},
+        write_checks::{Precondition, Rejection, WriteConstraints},
     },
 };
 
@@ -30,26 +31,31 @@ const EXPIRED_RETENTION_MS: u64 = 24 * 3_600 * 1_000;
 pub(crate) fn apply(
     local: Option<&VersionSet>,
     allocator: &mut DotAllocator,
-    mut write: VersionWrite,
-    checks: &WriteChecks,
-    edit: Edit,
-) -> Result<ApplyOutcome, Rejection> {
-    let tag = RequestTag::from_op_and_request(write.op.hash(), short_hash(write.request_hash));
+    mut write: ClientPutOrDelete,
+    checks: &WriteConstraints,
+    edit: EditOptions,
+) -> Result<ClientWriteOutcome, Rejection> {
+    let tag = RequestDedupTag::from_op_and_request(
+        write.op.hash(),
+        short_request_hash(write.request_hash),
+    );
     let absent = (VersionSet::new(), Document::default());
     let before = local.unwrap_or(&absent.0);
     let old = before.document().unwrap_or(&absent.1);
     if old.root.any_entry_matches(|entry| entry.origin.tag == tag) {
-        return Ok(ApplyOutcome::AlreadyApplied);
+        return Ok(ClientWriteOutcome::AlreadyApplied);
     }
     write.value.take_if(|_| edit.kind == EditKind::Renew);
-    if before.find_op(write.op).is_none() {
+    if before.find_applied_op(write.op).is_none() {
         check_applicable(before, &write, checks, edit)?;
         checks.check_disk_and_precondition(local, &write)?;
     }
     let object = write
         .value
         .as_ref()
-        .map(|text| json::parse_with_limit(text, MERGED_DOCUMENT_FIELDS_MAX.max(edit.fields_max)))
+        .map(|text| {
+            json::parse_with_field_limit(text, MERGED_DOCUMENT_FIELDS_MAX.max(edit.fields_max))
+        })
         .transpose();
     let object = object
         .map_err(|_| Rejection::Invalid("the value is not a JSON object".into()))?
@@ -57,15 +63,15 @@ pub(crate) fn apply(
     // Do not merge the context into the version vector: it covers all fields, but only some are replaced.
     let context = mem::take(&mut write.context);
     let mut coordinated = allocate_dot(local, allocator, write.clone());
-    let ApplyOutcome::NewVersion {
+    let ClientWriteOutcome::NewVersion {
         dot, version_set, ..
     } = &mut coordinated
     else {
         return Ok(coordinated);
     };
     let is_live = before.live_values(write.now_ms).next().is_some();
-    let view = View::from_document(old);
-    let expiry = next_expiry(old, is_live, &write, edit);
+    let view = ResolvedDocument::from_document(old);
+    let expiry = expiry_after_write(old, is_live, &write, edit);
     let mut new = with_expiry(old, is_live.then_some(expiry), write.now_ms);
     let has_expired = !is_live && view.expiry().is_some();
     let read_fields = if edit.kind != EditKind::Put {
@@ -89,26 +95,28 @@ pub(crate) fn apply(
     }
     let editor = Editor {
         kind: edit.kind,
-        origin: EntryOrigin {
+        origin: OriginatingWrite {
             dot: *dot,
             tag,
-            date_ms: entry_date_ms(&write),
+            date_ms: entry_timestamp_ms(&write),
         },
         expiry,
-        scope: replace_scope(&write, &context, edit),
+        scope: replaceable_entries(&write, &context, edit),
         replaces_expired: replaces_expired_entries(&context, &new, edit),
         read_fields,
         has_stable_rank: write.sent_ms.is_none() || op_id_has_timestamp(&write),
     };
     editor.apply(&mut new.root, &object);
     if let Some(renewal) = ttl_renewal_entry(old, &editor)
-        && View::from_document(&new).visible_value(&new.root).is_some()
+        && ResolvedDocument::from_document(&new)
+            .visible_value(&new.root)
+            .is_some()
     {
         new.root.insert(renewal);
     }
     version_set.set_document(new.into());
     if write.value.is_some() {
-        check_growth(before, version_set, checks, edit)?;
+        check_document_size_limits(before, version_set, checks, edit)?;
     }
     Ok(coordinated)
 }
@@ -128,12 +136,12 @@ fn ttl_renewal_entry(old: &Document, editor: &Editor<'_>) -> Option<FieldEntry> 
 /// The most recently expired entries are kept for a while, without content. Dropping them would act as a
 /// delete, which would override a renewal on the other side of a network partition.
 fn with_expiry(old: &Document, expiry: Option<Expiry>, now_ms: u64) -> Document {
-    let view = View::from_document(old);
+    let view = ResolvedDocument::from_document(old);
     let ended = view.expiry().filter(|_| expiry.is_none());
     let kept_ms = now_ms.saturating_sub(EXPIRED_RETENTION_MS)..=now_ms;
     let mut new = old.clone();
     new.root.entries.retain(|entry| !entry.is_ttl_renewal());
-    new.root.change_entries(&|entries| {
+    new.root.update_entries_recursively(&|entries| {
         entries.retain(|entry| {
             match (expiry, ended) {
                 (Some(expiry), _) if view.is_live(entry) => {
@@ -153,7 +161,7 @@ fn with_expiry(old: &Document, expiry: Option<Expiry>, now_ms: u64) -> Document 
 
 /// True if a write also replaces expired entries. It keeps them only if the client read the document after
 /// the expiry, and so never saw their values.
-fn replaces_expired_entries(context: &Context, document: &Document, edit: Edit) -> bool {
+fn replaces_expired_entries(context: &Context, document: &Document, edit: EditOptions) -> bool {
     edit.kind == EditKind::Delete || context.is_empty() || has_read_before_expiry(context, document)
 }
 
@@ -168,9 +176,9 @@ fn has_read_before_expiry(context: &Context, document: &Document) -> bool {
 /// Rejects a new write that cannot be applied to the state `before`.
 fn check_applicable(
     before: &VersionSet,
-    write: &VersionWrite,
-    checks: &WriteChecks,
-    edit: Edit,
+    write: &ClientPutOrDelete,
+    checks: &WriteConstraints,
+    edit: EditOptions,
 ) -> Result<(), Rejection> {
     if write.now_ms == 0 && before.can_expire() && write.value.is_some() {
         return Err(Rejection::Limit(Limit::ClocksCompared));
@@ -201,8 +209,8 @@ fn check_applicable(
 fn allocate_dot(
     local: Option<&VersionSet>,
     allocator: &mut DotAllocator,
-    mut write: VersionWrite,
-) -> ApplyOutcome {
+    mut write: ClientPutOrDelete,
+) -> ClientWriteOutcome {
     // The id of a backdated write is remembered under the time when it was sent.
     write.written_at_ms = write.written_at_ms.max(write.sent_ms.unwrap_or(0));
     let history = local.map(|local| VersionSet {
@@ -212,12 +220,12 @@ fn allocate_dot(
     });
     let now_ms = write.now_ms;
     let mut coordinated = apply_client_write(history.as_ref(), allocator, write);
-    if let ApplyOutcome::NewVersion { version_set, .. } = &mut coordinated
+    if let ClientWriteOutcome::NewVersion { version_set, .. } = &mut coordinated
         && let Some((_, version)) = version_set.siblings.pop()
     {
         let recent = &mut version_set.recent_ops;
         let at_ms = recent.superseded_at_ms(version.written_at_ms.max(now_ms), now_ms);
-        recent.insert(superseded_op(&version, at_ms));
+        recent.insert(superseded_op_entry(&version, at_ms));
         recent.evict_oldest(now_ms);
     }
     coordinated
@@ -225,7 +233,7 @@ fn allocate_dot(
 
 /// Returns the time for a write's entries. A time from a client's UUID is capped at the present: otherwise a
 /// fast client clock would keep the retry of a later write from replacing these entries.
-fn entry_date_ms(write: &VersionWrite) -> u64 {
+fn entry_timestamp_ms(write: &ClientPutOrDelete) -> u64 {
     if write.now_ms != 0 && matches!(OpIdParts::from_op_id(write.op.id), OpIdParts::UuidV7 { .. }) {
         write.written_at_ms.min(write.now_ms)
     } else {
@@ -233,36 +241,45 @@ fn entry_date_ms(write: &VersionWrite) -> u64 {
     }
 }
 
-fn op_id_has_timestamp(write: &VersionWrite) -> bool {
+fn op_id_has_timestamp(write: &ClientPutOrDelete) -> bool {
     matches!(
         OpIdParts::from_op_id(write.op.id),
         OpIdParts::Sequenced { date_ms, .. } if date_ms == write.written_at_ms
     )
 }
 
-fn replace_scope<'a>(write: &VersionWrite, context: &'a Context, edit: Edit) -> ReplaceScope<'a> {
+fn replaceable_entries<'a>(
+    write: &ClientPutOrDelete,
+    context: &'a Context,
+    edit: EditOptions,
+) -> ReplaceableEntries<'a> {
     if matches!(edit.kind, EditKind::BlindPut | EditKind::BlindPatch) {
-        ReplaceScope::Nothing
+        ReplaceableEntries::Nothing
     } else if !context.is_empty() {
-        ReplaceScope::InContext(&context.vector)
-    } else if write.retry.keeps_timestamp() {
-        ReplaceScope::Earlier
+        ReplaceableEntries::InContext(&context.vector)
+    } else if write.retry.must_keep_timestamp() {
+        ReplaceableEntries::Earlier
     } else {
-        ReplaceScope::All
+        ReplaceableEntries::All
     }
 }
 
 /// Returns the document's expiry after a write. `is_live` tells whether the document has a value before.
-fn next_expiry(old: &Document, is_live: bool, write: &VersionWrite, edit: Edit) -> Expiry {
+fn expiry_after_write(
+    old: &Document,
+    is_live: bool,
+    write: &ClientPutOrDelete,
+    edit: EditOptions,
+) -> Expiry {
     let date_ms = write.written_at_ms;
     // A retry must not undo a later renewal. `PutAllFields` is exempt, as restores use it with old times.
-    let yields = write.retry.keeps_timestamp() && edit.kind != EditKind::PutAllFields;
+    let yields = write.retry.must_keep_timestamp() && edit.kind != EditKind::PutAllFields;
     let has_no_ttl = !edit.sets_expiry && write.expires_at_ms.is_none();
     let never = |set_at_ms| Expiry {
         set_at_ms,
         ..Expiry::NO_EXPIRY
     };
-    let least_ms = match View::from_document(old).expiry() {
+    let least_ms = match ResolvedDocument::from_document(old).expiry() {
         // Override only the expiry that has passed, so that a concurrent renewal on another replica wins.
         Some(current) if !is_live && has_no_ttl && current.end_ms <= date_ms => {
             return never(current.set_at_ms.saturating_add(1));
@@ -288,11 +305,11 @@ fn next_expiry(old: &Document, is_live: bool, write: &VersionWrite, edit: Edit) 
 
 /// Rejects a write that grows a document beyond a limit. Merges can leave a document above its limits, so a
 /// write that does not grow it always passes.
-fn check_growth(
+fn check_document_size_limits(
     before: &VersionSet,
     after: &VersionSet,
-    checks: &WriteChecks,
-    edit: Edit,
+    checks: &WriteConstraints,
+    edit: EditOptions,
 ) -> Result<(), Rejection> {
     let [(old, old_text), (new, new_text)] = [before, after].map(|state| {
         let size = state

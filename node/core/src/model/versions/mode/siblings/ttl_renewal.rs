@@ -10,33 +10,33 @@ use std::mem;
 
 use crate::model::versions::{
     dot::Dot,
-    dot_allocation::{ApplyOutcome, DotAllocator, VersionWrite, apply_client_write},
-    mode::interface::{PreReadRule, WriteRules},
-    version_set::{Sibling, VersionSet, superseded_op},
-    write_checks::{Precondition, Rejection, WriteChecks},
+    dot_allocation::{ClientPutOrDelete, ClientWriteOutcome, DotAllocator, apply_client_write},
+    mode::interface::{PreReadRule, WriteCoordinationRules},
+    version_set::{Sibling, VersionSet, superseded_op_entry},
+    write_checks::{Precondition, Rejection, WriteConstraints},
 };
 
 /// A TTL renewal needs a quorum read to find the value, and the cluster's time to check its expiry.
-pub(crate) const RENEW_RULES: WriteRules = WriteRules {
+pub(crate) const RENEW_RULES: WriteCoordinationRules = WriteCoordinationRules {
     pre_read: PreReadRule::Always,
     needs_cluster_time: true,
     replaces_context: false,
-    ..WriteRules::PUT
+    ..WriteCoordinationRules::PUT
 };
 
 /// Applies a renewal to `local`, the merged state of its key. All live values must be equal.
 pub(crate) fn renew(
     local: Option<&VersionSet>,
     allocator: &mut DotAllocator,
-    mut write: VersionWrite,
-    checks: &WriteChecks,
-) -> Result<ApplyOutcome, Rejection> {
+    mut write: ClientPutOrDelete,
+    checks: &WriteConstraints,
+) -> Result<ClientWriteOutcome, Rejection> {
     let local = local.ok_or(Rejection::NoValue)?;
     let now_ms = write.now_ms;
     // The write takes a dot, but has no value, and replaces none.
     let context = mem::take(&mut write.context);
     write.value = None;
-    if local.find_op(write.op).is_none() {
+    if local.find_applied_op(write.op).is_none() {
         let mut live = local.live_values(now_ms).map(|(_, sibling)| sibling);
         let first = live.next().ok_or(Rejection::NoValue)?;
         if checks.precondition == Precondition::Match && !local.passes_if_match(&context, now_ms) {
@@ -49,7 +49,7 @@ pub(crate) fn renew(
     }
     // A renewal adds no version, so unlike a put it must keep the tombstones, which represent other writes.
     let mut coordinated = apply_client_write(Some(local), allocator, write);
-    if let ApplyOutcome::NewVersion {
+    if let ClientWriteOutcome::NewVersion {
         dot, version_set, ..
     } = &mut coordinated
     {
@@ -63,9 +63,9 @@ pub(crate) fn renew(
 pub(crate) fn put_keeping_expiry(
     local: Option<&VersionSet>,
     allocator: &mut DotAllocator,
-    mut write: VersionWrite,
-    checks: &WriteChecks,
-) -> Result<ApplyOutcome, Rejection> {
+    mut write: ClientPutOrDelete,
+    checks: &WriteConstraints,
+) -> Result<ClientWriteOutcome, Rejection> {
     let read = &write.context.vector;
     // Skip this if the replica lags behind the client's read, because its expiry may be outdated.
     if let Some(local) = local.filter(|local| local.vector.dominates(read))
@@ -88,7 +88,7 @@ impl Sibling {
     }
 
     /// Ranks the conflicting expiry times of one version in a merge. The latest renewal wins.
-    pub(super) fn expiry_rank(&self) -> (u64, u64) {
+    pub(super) fn expiry_merge_priority(&self) -> (u64, u64) {
         (self.renewed_at_ms, self.expiry_or_max_ms())
     }
 
@@ -107,7 +107,7 @@ impl VersionSet {
         };
         let (_, renewal) = self.siblings.remove(at);
         self.recent_ops
-            .insert(superseded_op(&renewal, renewal.written_at_ms));
+            .insert(superseded_op_entry(&renewal, renewal.written_at_ms));
         self.recent_ops.evict_oldest(now_ms);
         let date_ms = renewal.op.first_sent_ms(renewal.written_at_ms);
         for (_, sibling) in &mut self.siblings {
@@ -133,7 +133,7 @@ impl VersionSet {
 
     /// Gives each version the latest of its `renewals`. Returns true if one changed.
     pub(super) fn apply_renewals(&mut self, renewals: &[Sibling]) -> bool {
-        let rank = |sibling: &Sibling| (sibling.expiry_rank(), sibling.value.is_none());
+        let rank = |sibling: &Sibling| (sibling.expiry_merge_priority(), sibling.value.is_none());
         let mut changed = false;
         for (_, ours) in &mut self.siblings {
             let newer = renewals
@@ -162,7 +162,8 @@ impl VersionSet {
             .filter(|(_, ours)| ours.is_expiry_tombstone());
         expired.any(|(_, ours)| {
             other.live_values(0).any(|(_, theirs)| {
-                theirs.is_renewal_of(ours) && ours.expiry_rank() < theirs.expiry_rank()
+                theirs.is_renewal_of(ours)
+                    && ours.expiry_merge_priority() < theirs.expiry_merge_priority()
             })
         })
     }

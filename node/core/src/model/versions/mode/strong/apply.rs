@@ -9,7 +9,7 @@ use super::state::{Ballot, OpOutcome, OpRejection, RecordedOp, StrongState};
 use crate::model::{
     json::{self, Object},
     versions::{
-        dot::{OpId, short_hash},
+        dot::{OpId, short_request_hash},
         last_op_per_writer::TimestampedOp,
         version_set::{RECENT_WINDOW_MS, Sibling, VersionSet},
     },
@@ -59,8 +59,8 @@ pub(crate) struct BucketVersionFloor {
 
 impl BucketVersionFloor {
     /// Returns the bounds for a key with this GC epoch.
-    pub(crate) const fn key_version_floor(self, gc_epoch: u64) -> VersionFloor {
-        VersionFloor {
+    pub(crate) const fn key_version_floor(self, gc_epoch: u64) -> VersionNumberFloor {
+        VersionNumberFloor {
             bucket: self.version,
             gc_epoch: gc_epoch.saturating_sub(self.gc_epoch),
         }
@@ -77,7 +77,7 @@ impl BucketVersionFloor {
 /// Lower bounds for version numbers, so that a key never repeats a number after its history was lost or its
 /// tombstone was purged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct VersionFloor {
+pub struct VersionNumberFloor {
     /// A number above all versions that may have been lost.
     pub bucket: u64,
     /// How far tombstone GC has raised the key's GC epoch since `bucket` was set. The sum of both fields
@@ -85,7 +85,7 @@ pub struct VersionFloor {
     pub gc_epoch: u64,
 }
 
-impl VersionFloor {
+impl VersionNumberFloor {
     /// The version of a key before its first write.
     const fn version_before_first_write(self) -> u64 {
         self.bucket.saturating_add(self.gc_epoch)
@@ -138,7 +138,7 @@ pub enum NotARetryProof {
 }
 
 /// Returns the ballot hashes of the operations that a strong key's state remembers.
-pub(crate) fn ballot_hashes(state: &VersionSet) -> Arc<[u64]> {
+pub(crate) fn recent_op_ballot_hashes(state: &VersionSet) -> Arc<[u64]> {
     let ops = state.strong_state().map_or(&[][..], |strong| &strong.ops);
     ops.iter().map(|known| known.ballot_hash).collect()
 }
@@ -190,7 +190,7 @@ impl StrongState {
 
 /// The next state of a key, while operations are applied to it.
 #[derive(Debug)]
-struct NextState {
+struct NextStateBuilder {
     value: Option<Bytes>,
     /// `value` parsed as a JSON object, or `None` if it is not one. Cached for all patches of a proposal.
     json_tree: OnceCell<Option<Object>>,
@@ -200,7 +200,7 @@ struct NextState {
     written_at_ms: u64,
     expires_at_ms: Option<u64>,
     strong: StrongState,
-    floor: VersionFloor,
+    floor: VersionNumberFloor,
     /// The operations of this Paxos proposal, which `strong` does not list yet.
     applied: Vec<RecordedOp>,
     changed: bool,
@@ -215,8 +215,8 @@ struct UpdateResult {
     json_tree: Option<Object>,
 }
 
-impl NextState {
-    fn new(base: &VersionSet, floor: VersionFloor) -> Self {
+impl NextStateBuilder {
+    fn new(base: &VersionSet, floor: VersionNumberFloor) -> Self {
         let last = base.siblings().next().map(|(_, sibling)| sibling.clone());
         let strong = base.strong_state().cloned().unwrap_or_else(|| StrongState {
             version: floor.version_before_first_write(),
@@ -292,7 +292,7 @@ impl NextState {
             | Update::Renew => {}
         }
         let op = command.op.hash();
-        let request_hash = short_hash(command.request_hash);
+        let request_hash = short_request_hash(command.request_hash);
         let mut known = self
             .strong
             .ops
@@ -430,11 +430,11 @@ fn parse_number(value: &[u8]) -> Result<i64, OpRejection> {
 pub fn apply(
     base: &VersionSet,
     ballot: Ballot,
-    floor: VersionFloor,
+    floor: VersionNumberFloor,
     commands: &[StrongCommand],
     now_ms: u64,
 ) -> (Option<VersionSet>, Vec<OpResult>) {
-    let mut draft = NextState::new(base, floor);
+    let mut draft = NextStateBuilder::new(base, floor);
     let ballot_hash = ballot.short_hash();
     let results = commands.iter().map(|command| {
         let is_new = base
@@ -455,10 +455,10 @@ pub fn apply(
 pub fn with_new_ballot(
     base: &VersionSet,
     ballot: Ballot,
-    floor: VersionFloor,
+    floor: VersionNumberFloor,
     now_ms: u64,
 ) -> VersionSet {
-    let mut draft = NextState::new(base, floor);
+    let mut draft = NextStateBuilder::new(base, floor);
     if base.strong_state().is_none() {
         draft.strong.modified_ms = now_ms;
         draft.written_at_ms = now_ms;
@@ -466,7 +466,7 @@ pub fn with_new_ballot(
     draft.into_version_set(ballot)
 }
 
-impl NextState {
+impl NextStateBuilder {
     fn into_version_set(mut self, ballot: Ballot) -> VersionSet {
         self.strong.remember_ops(&self.applied);
         let sibling = Sibling {

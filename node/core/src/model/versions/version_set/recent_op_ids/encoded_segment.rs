@@ -62,7 +62,7 @@ impl OpIdSegment {
         let times = || ops.iter().map(|recent| recent.at_ms);
         let oldest = times().min().unwrap_or(0);
         let newest = times().max().unwrap_or(0);
-        let width = timestamp_width((oldest, newest));
+        let width = timestamp_width_bytes((oldest, newest));
         let mut out = Vec::with_capacity(HEADER_BYTES + ops.len() * (ENTRY_HASHES_BYTES + width));
         out.put_u64_le(oldest);
         out.put_u64_le(newest);
@@ -127,7 +127,7 @@ impl OpIdSegment {
     }
 
     /// Returns the operations whose hash is at least `op`, in ascending order.
-    pub(super) fn iter_from(&self, op: OpHash) -> impl Iterator<Item = RecentOp> {
+    pub(super) fn iter_from_hash(&self, op: OpHash) -> impl Iterator<Item = RecentOp> {
         let entries = self.entries();
         let size = self.entry_size();
         let mut low = 0;
@@ -145,7 +145,9 @@ impl OpIdSegment {
     }
 
     pub(super) fn find(&self, op: OpHash) -> Option<RecentOp> {
-        self.iter_from(op).next().filter(|recent| recent.op == op)
+        self.iter_from_hash(op)
+            .next()
+            .filter(|recent| recent.op == op)
     }
 
     fn decode_entry(&self, mut entry: &[u8]) -> RecentOp {
@@ -168,7 +170,7 @@ impl OpIdSegment {
     }
 
     fn entry_size(&self) -> usize {
-        ENTRY_HASHES_BYTES + self.time_range_ms().map_or(0, timestamp_width)
+        ENTRY_HASHES_BYTES + self.time_range_ms().map_or(0, timestamp_width_bytes)
     }
 }
 
@@ -177,6 +179,6 @@ fn entry_op_hash(entry: &[u8]) -> OpHash {
 }
 
 /// Returns how many bytes each time takes in a segment with these oldest and newest times.
-const fn timestamp_width((oldest, newest): (u64, u64)) -> usize {
+const fn timestamp_width_bytes((oldest, newest): (u64, u64)) -> usize {
     8 - (newest - oldest).leading_zeros() as usize / 8
 }

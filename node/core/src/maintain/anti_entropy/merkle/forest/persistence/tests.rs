@@ -39,7 +39,7 @@ fn keys_sharing_leaves(fixture: &Fixture) -> Vec<String> {
     let mut leaves: BTreeMap<u32, Vec<String>> = BTreeMap::new();
     for number in 0..4_000 {
         let key = format!("key-{number}");
-        let leaf = Depth::MIN.leaf_of(record_key(&fixture.node.shared.cluster, &key).token);
+        let leaf = Depth::MIN.leaf_of_token(record_key(&fixture.node.shared.cluster, &key).token);
         leaves.entry(leaf).or_default().push(key);
     }
     let (shared, alone): (Vec<_>, Vec<_>) = leaves.into_values().partition(|keys| keys.len() > 1);
@@ -54,7 +54,10 @@ fn check_stored_hashes(fixture: &Fixture) -> bool {
     let objects = fixture.table_contents(Table::Objects);
     let stored = fixture.table_contents(Table::Trees);
     let is_sealed = stored.iter().any(|(key, _)| key.len() == 1);
-    let differs = fixture.node.view().audit_stored_tree(&objects, stored);
+    let differs = fixture
+        .node
+        .view()
+        .audit_stored_merkle_tree(&objects, stored);
     assert_eq!(differs, None);
     is_sealed
 }
@@ -65,7 +68,7 @@ fn is_ready(fixture: &Fixture) -> bool {
         .view()
         .audit_merkle_tree(&fixture.table_contents(Table::Objects));
     assert_eq!(differs, None);
-    fixture.node.view().is_tree_ready()
+    fixture.node.view().is_merkle_tree_ready()
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -148,8 +151,8 @@ fn restart_restores_merkle_trees_without_reading_records() {
     assert!(check_stored_hashes(&fixture));
     // Put a record directly into the store. A Merkle tree rebuilt from the records would include it; a
     // tree restored from stored hashes would not.
-    let planted = fixture.peer_record("unknown", "value");
-    fixture.store_raw("unknown", planted);
+    let planted = fixture.record_written_by_peer("unknown", "value");
+    fixture.store_raw_record("unknown", planted);
     fixture.restart();
     fixture.advance_ms(2_000);
     let is_correction = |event: &Event| matches!(event, Event::TreeCorrected { leaves: 1 });
@@ -165,7 +168,7 @@ fn merkle_trees_become_ready_after_stalled_disk_read() {
     fixture.restart();
     fixture.hold_disk_completions();
     fixture.advance_ms(2_000);
-    assert!(!fixture.node.view().is_tree_ready());
+    assert!(!fixture.node.view().is_merkle_tree_ready());
     fixture.release_disk_completions();
     fixture.advance_ms(10_000);
     assert!(is_ready(&fixture) && check_stored_hashes(&fixture));
@@ -179,7 +182,7 @@ fn invalidated_merkle_trees_are_rebuilt_from_records() {
     }
     fixture.advance_ms(2_000);
     fixture.write_to_disk(vec![merkle_format::invalidate_trees()]);
-    fixture.store_raw("unknown", Bytes::from_static(b"rotten"));
+    fixture.store_raw_record("unknown", Bytes::from_static(b"rotten"));
     assert!(!check_stored_hashes(&fixture));
     fixture.restart();
     fixture.advance_ms(2_000);
@@ -193,8 +196,8 @@ fn stored_hashes_are_ignored_unless_last_process_renewed_seal() {
     fixture.advance_ms(2_000);
     fixture.restart();
     // Imitate a release that changes records but updates neither the leaf hashes nor their validity seal.
-    let planted = fixture.peer_record("unknown", "value");
-    fixture.store_raw("unknown", planted);
+    let planted = fixture.record_written_by_peer("unknown", "value");
+    fixture.store_raw_record("unknown", planted);
     fixture.restart();
     fixture.advance_ms(2_000);
     let is_correction = |event: &Event| matches!(event, Event::TreeCorrected { .. });
@@ -243,7 +246,7 @@ fn batch_stores_leaf_hashes_at_newly_adopted_depth() {
     let keys = keys_sharing_leaves(&fixture);
     let records = keys.iter().map(|key| HandoffRecord {
         key: fixture.record_key(key),
-        record: fixture.peer_record(key, "value"),
+        record: fixture.record_written_by_peer(key, "value"),
         hash: None,
         gc_epoch: GcEpoch::ZERO,
     });

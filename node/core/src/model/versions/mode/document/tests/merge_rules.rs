@@ -496,7 +496,10 @@ fn patch_counts_added_and_removed_top_level_fields() {
         &patch(1, r#"{"a":null,"b":{"x":1},"c":1,"d":null,"z":null}"#),
     );
     let [after, before, _] = &replicas.states;
-    assert_eq!(after.rules().count_changes(Some(before), NOW_MS), Some(3));
+    assert_eq!(
+        after.rules().count_changed_fields(Some(before), NOW_MS),
+        Some(3)
+    );
 }
 
 #[test]

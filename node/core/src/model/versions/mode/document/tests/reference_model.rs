@@ -132,7 +132,7 @@ impl ReferenceDocument {
                     || one.2 == OBJECT && written.get(&one.0) == Some(&one.2)
             }
             None => {
-                !request.write.retry.keeps_timestamp()
+                !request.write.retry.must_keep_timestamp()
                     || one.1 <= date
                     || self.superseded.contains(one)
             }
@@ -160,7 +160,7 @@ impl ReferenceDocument {
         }
         for path in written
             .keys()
-            .filter(|_| request.write.retry.keeps_timestamp())
+            .filter(|_| request.write.retry.must_keep_timestamp())
         {
             for later in replaced.extract_if(.., |one| one.0 == *path && date < one.1) {
                 self.hidden.insert((later.clone(), date));

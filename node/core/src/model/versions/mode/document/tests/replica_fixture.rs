@@ -5,10 +5,10 @@ use bytes::Bytes;
 use crate::{
     model::json::FIELDS_MAX,
     model::versions::{
-        ApplyOutcome, Context, ContextMacKey, DotAllocator, Precondition, Rejection, RetryStatus,
-        VersionSet, VersionWrite, WriteChecks,
+        ClientPutOrDelete, ClientWriteOutcome, Context, ContextMacKey, DotAllocator, Precondition,
+        Rejection, RetryStatus, VersionSet, WriteConstraints,
         mode::document::{
-            edit::{Edit, EditKind},
+            edit::{EditKind, EditOptions},
             write::apply,
         },
         tests::fixtures::{self, NOW_MS},
@@ -30,14 +30,14 @@ pub(super) fn encode(state: &VersionSet) -> Bytes {
 #[derive(Clone, Debug)]
 pub(super) struct Request {
     pub(super) kind: EditKind,
-    pub(super) write: VersionWrite,
+    pub(super) write: ClientPutOrDelete,
     pub(super) precondition: Precondition,
 }
 
 impl Request {
     /// Makes a request whose id and date are both `at`, in milliseconds after `NOW_MS`.
     pub(super) fn new(kind: EditKind, at: u64, text: &str) -> Self {
-        let write = VersionWrite {
+        let write = ClientPutOrDelete {
             written_at_ms: NOW_MS + at,
             now_ms: NOW_MS + at,
             ..fixtures::write(at.into(), Some(text).filter(|_| kind != EditKind::Delete))
@@ -81,13 +81,13 @@ impl Replicas {
 
     /// Returns false if the request is a known retry.
     pub(super) fn try_write(&mut self, at: usize, request: &Request) -> Result<bool, Rejection> {
-        let checks = WriteChecks {
+        let checks = WriteConstraints {
             precondition: request.precondition.clone(),
             disk_low: false,
             siblings_max: 30,
             siblings_bytes_max: 1 << 20,
         };
-        let edit = Edit {
+        let edit = EditOptions {
             kind: request.kind,
             sets_expiry: request.kind == EditKind::Put && request.write.context.is_empty()
                 || request.write.expires_at_ms.is_some(),
@@ -103,8 +103,8 @@ impl Replicas {
             &checks,
             edit,
         )?;
-        let ApplyOutcome::NewVersion { version_set, .. } = outcome else {
-            assert_eq!(outcome, ApplyOutcome::AlreadyApplied);
+        let ClientWriteOutcome::NewVersion { version_set, .. } = outcome else {
+            assert_eq!(outcome, ClientWriteOutcome::AlreadyApplied);
             return Ok(false);
         };
         self.check_delta(at, &version_set);
@@ -145,7 +145,7 @@ impl Replicas {
 
     pub(super) fn context(&self, at: usize) -> Context {
         let secret = ContextMacKey::new([7; 32]);
-        let sealed = secret.encode_with_mac(1, &key(), &self.states[at].context_at(NOW_MS));
+        let sealed = secret.encode_with_mac(1, &key(), &self.states[at].context_at_time(NOW_MS));
         assert!(sealed.len() < 1_200);
         secret.verify_and_decode(1, &key(), &sealed).unwrap()
     }

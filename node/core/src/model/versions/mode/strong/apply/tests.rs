@@ -44,7 +44,7 @@ impl StrongKey {
         let (next, results) = apply(
             &self.0,
             ballot(self.1),
-            VersionFloor::default(),
+            VersionNumberFloor::default(),
             commands,
             now_ms,
         );
@@ -201,10 +201,10 @@ fn retry_of_evicted_op_returns_unknown_outcome() {
     let mut key = StrongKey::default();
     let add = command(7, Update::Increment(1));
     key.run(&add, NOW_MS);
-    let mut known = ballot_hashes(&key.0);
+    let mut known = recent_op_ballot_hashes(&key.0);
     for _ in 1..RECENT_OPS_MIN + OPS_PER_EVICTION {
         // Note which operations the key remembers just before the next operation is applied.
-        known = ballot_hashes(&key.0);
+        known = recent_op_ballot_hashes(&key.0);
         key.increment_much_later();
     }
     let retry = |dedup_proof| StrongCommand {
@@ -285,7 +285,7 @@ fn commands_of_one_proposal_apply_in_order() {
     let (next, results) = apply(
         &VersionSet::new(),
         ballot(1),
-        VersionFloor::default(),
+        VersionNumberFloor::default(),
         &commands,
         NOW_MS,
     );
@@ -336,7 +336,7 @@ fn patches_of_one_proposal_see_earlier_writes() {
     let (next, results) = apply(
         &VersionSet::new(),
         ballot(1),
-        VersionFloor::default(),
+        VersionNumberFloor::default(),
         &commands,
         NOW_MS,
     );

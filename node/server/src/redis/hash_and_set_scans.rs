@@ -4,11 +4,11 @@ use bytes::Bytes;
 use quorate_redis::{
     ScanOptions,
     command::{
-        ArgSplit, CommandSpec, DEL, Handler, RangeCommand, ReplyCombiner, SortedBucketSupport,
-        combine_replies,
+        ArgumentGrouping, CommandHandler, CommandSpec, DEL, ReplyCombiner,
+        SortedBucketRangeCommand, SortedBucketSupport, combine_replies,
     },
     command_plan::{FIELD_PREFIX, MEMBER_PREFIX},
-    key_queue::{TIMEOUT_MS, error_reply, siblings_error},
+    key_queue::{NODE_REQUEST_TIMEOUT_MS, error_reply, siblings_error},
     resp::Reply,
     value::Value,
 };
@@ -84,7 +84,7 @@ impl RedisSession {
         command: &CommandSpec,
         operands: &[Bytes],
     ) -> Result<Reply, Reply> {
-        let Handler::Key(_, ArgSplit::Each(_, joined)) = command.handler else {
+        let CommandHandler::Key(_, ArgumentGrouping::Each(_, joined)) = command.handler else {
             return self
                 .run_on_collection(database, command, &operands[0], &operands[1..])
                 .await;
@@ -106,11 +106,11 @@ impl RedisSession {
             return Err(Reply::error("this command is not a range read"));
         };
         match command {
-            RangeCommand::Del => self.delete_collection(database, key).await,
-            RangeCommand::Exists => Ok(Reply::from_bool(
+            SortedBucketRangeCommand::Del => self.delete_collection(database, key).await,
+            SortedBucketRangeCommand::Exists => Ok(Reply::from_bool(
                 self.first_sort_key(database, key).await?.is_some(),
             )),
-            RangeCommand::Type => Ok(Reply::Simple(
+            SortedBucketRangeCommand::Type => Ok(Reply::Simple(
                 match self.first_sort_key(database, key).await? {
                     None => "none",
                     Some(_) if database.kind.mode == Mode::Document => "hash",
@@ -119,24 +119,28 @@ impl RedisSession {
                     Some(_) => "string",
                 },
             )),
-            RangeCommand::HLen => count_items(pages(FIELD_PREFIX)).await,
-            RangeCommand::SCard => count_items(pages(MEMBER_PREFIX)).await,
-            RangeCommand::HScan => self.scan_page(pages(FIELD_PREFIX), args, true).await,
-            RangeCommand::SScan => self.scan_page(pages(MEMBER_PREFIX), args, false).await,
-            RangeCommand::SMembers => collect_items(pages(MEMBER_PREFIX), |item| {
+            SortedBucketRangeCommand::HLen => count_items(pages(FIELD_PREFIX)).await,
+            SortedBucketRangeCommand::SCard => count_items(pages(MEMBER_PREFIX)).await,
+            SortedBucketRangeCommand::HScan => {
+                self.scan_page(pages(FIELD_PREFIX), args, true).await
+            }
+            SortedBucketRangeCommand::SScan => {
+                self.scan_page(pages(MEMBER_PREFIX), args, false).await
+            }
+            SortedBucketRangeCommand::SMembers => collect_items(pages(MEMBER_PREFIX), |item| {
                 Ok(Reply::Bulk(member_name(item)))
             })
             .await
             .map(Reply::Set),
-            RangeCommand::HKeys => collect_items(pages(FIELD_PREFIX), |item| {
+            SortedBucketRangeCommand::HKeys => collect_items(pages(FIELD_PREFIX), |item| {
                 Ok(Reply::Bulk(member_name(item)))
             })
             .await
             .map(Reply::Array),
-            RangeCommand::HVals => collect_items(pages(FIELD_PREFIX), value_reply)
+            SortedBucketRangeCommand::HVals => collect_items(pages(FIELD_PREFIX), value_reply)
                 .await
                 .map(Reply::Array),
-            RangeCommand::HGetAll => collect_items(pages(FIELD_PREFIX), |item| {
+            SortedBucketRangeCommand::HGetAll => collect_items(pages(FIELD_PREFIX), |item| {
                 Ok((Reply::Bulk(member_name(item)), value_reply(item)?))
             })
             .await
@@ -153,7 +157,7 @@ impl RedisSession {
         let Some(cursor) = cursor.filter(|cursor| cursor.len() > 8) else {
             return Ok(None);
         };
-        let (key, _) = record_name::split_item(&cursor.slice(8..));
+        let (key, _) = record_name::split_key_and_sort(&cursor.slice(8..));
         Ok(self.first_sort_key(database, &key).await?.map(|_| key))
     }
 
@@ -175,7 +179,7 @@ impl RedisSession {
             cursor: Bytes::new(),
             limit,
             r: None,
-            timeout_ms: TIMEOUT_MS,
+            timeout_ms: NODE_REQUEST_TIMEOUT_MS,
         };
         ItemPager {
             session: self,
@@ -306,7 +310,7 @@ async fn collect_items<T>(
         for item in &items {
             all.push(convert(item)?);
         }
-        lease.grow(items.iter().map(QueryItem::bytes).sum());
+        lease.grow(items.iter().map(QueryItem::estimated_size).sum());
         if lease.bytes() > COLLECTION_BYTES_MAX {
             let most = COLLECTION_BYTES_MAX >> 20;
             return Err(Reply::error(&format!(

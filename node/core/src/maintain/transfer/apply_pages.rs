@@ -17,7 +17,7 @@ use crate::{
     },
     model::gc_epoch::GcEpoch,
     replica::{
-        Caller, Job, JobResult, Location, Merge, OpHandle, Rejection,
+        IncomingMerge, Job, JobRequester, JobResult, Location, OpHandle, Rejection,
         absent_key_tracking::RangeWriteTracker,
     },
     runtime::context::Cx,
@@ -40,7 +40,7 @@ pub(super) struct TransferPage {
 
 /// How far the merge of a page has come.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum MergeStatus {
+pub(super) enum PageApplyStatus {
     Pending,
     /// All records that this node needs are stored.
     Complete,
@@ -50,7 +50,7 @@ pub(super) enum MergeStatus {
 
 /// The second stage of a transfer: merges the fetched pages into the local replica.
 #[derive(Debug)]
-pub(super) struct PageMerger {
+pub(super) struct FetchedPageApplier {
     /// The operation that is notified when each job ends.
     handle: OpHandle,
     source: NodeId,
@@ -66,7 +66,7 @@ pub(super) struct PageMerger {
     pub(super) failure: Option<StallCause>,
 }
 
-impl PageMerger {
+impl FetchedPageApplier {
     pub(super) fn new(cx: &Cx<'_>, handle: OpHandle, source: NodeId) -> Self {
         Self {
             handle,
@@ -100,7 +100,7 @@ impl PageMerger {
         &mut self,
         cx: &mut Cx<'_>,
         page: &mut TransferPage,
-    ) -> MergeStatus {
+    ) -> PageApplyStatus {
         while self.in_flight == 0 {
             if std::mem::take(&mut self.is_rejected) {
                 if self.accepted < self.submitted {
@@ -108,16 +108,16 @@ impl PageMerger {
                 } else {
                     self.failure = Some(StallCause::InvalidPage);
                 }
-                return MergeStatus::Rejected;
+                return PageApplyStatus::Rejected;
             }
             if page.rows.as_slice().is_empty() {
                 self.slice_keys = (self.slice_keys * 2).min(cx.limits.keys_per_job_group());
                 self.failure = None;
-                return MergeStatus::Complete;
+                return PageApplyStatus::Complete;
             }
             if page.rows.len() > self.slice_keys {
                 cx.out
-                    .event(Event::Covered(CoveragePoint::PageMergedInParts));
+                    .emit_event(Event::Covered(CoveragePoint::PageMergedInParts));
             }
             self.accepted = 0;
             cx.batch_replica_jobs(|cx| {
@@ -125,23 +125,24 @@ impl PageMerger {
                     && !self.is_rejected
                     && let Some(row) = page.rows.next()
                 {
-                    self.submit_merge(cx, page, row);
+                    self.submit_record_merge(cx, page, row);
                 }
             });
             self.submitted = self.in_flight;
         }
-        MergeStatus::Pending
+        PageApplyStatus::Pending
     }
 
-    fn submit_merge(&mut self, cx: &mut Cx<'_>, page: &TransferPage, row: Row) {
+    fn submit_record_merge(&mut self, cx: &mut Cx<'_>, page: &TransferPage, row: Row) {
         let is_live = |key: &RecordKey| !cx.cluster.catalogue.is_dropped(key.bucket);
         let Some(key) = RecordKey::parse(&row.key).filter(is_live) else {
             return;
         };
         let Ok(decoded) = format::decode(&key, &row.record) else {
-            cx.out.event(Event::CorruptMessage { from: self.source });
+            cx.out
+                .emit_event(Event::CorruptMessage { from: self.source });
             // Retry only after a checksum failure. Otherwise the source's own copy is malformed.
-            self.is_rejected |= !format::is_intact(&key, &row.record);
+            self.is_rejected |= !format::has_valid_checksums(&key, &row.record);
             return;
         };
         let gc_epoch = page
@@ -152,14 +153,16 @@ impl PageMerger {
         if gc_epoch < cx.replica.gc_epoch(key.token) {
             cx.send_gc_epoch(self.source, key.token);
         }
-        let mut merge = Merge::from_peer_record(decoded, row.record, gc_epoch);
-        merge.is_known_absent =
-            cx.replica
-                .range_trackers
-                .prove_absent(&page.tracker, &cx.cluster.gaps, &key, &row.key);
+        let mut merge = IncomingMerge::from_peer_record(decoded, row.record, gc_epoch);
+        merge.is_known_absent = cx.replica.range_trackers.is_certainly_absent(
+            &page.tracker,
+            &cx.cluster.gaps,
+            &key,
+            &row.key,
+        );
         self.in_flight += 1;
-        cx.submit_job_for(
-            Caller::BulkItem(self.handle, 0),
+        cx.submit_replica_job_for(
+            JobRequester::BulkItem(self.handle, 0),
             Location::own_record(key),
             Job::Merge(merge),
         );
