@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use quorate_sim::{
-    Options, faults::nemesis::Fault, misbehaving_clients::history::ReadContext,
-    test_cluster::TestCluster,
+    Options, clients::history::ReadContext, faults::nemesis::Fault, test_cluster::TestCluster,
 };
 use quorate_wire::Condition;
 

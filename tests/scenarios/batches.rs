@@ -2,7 +2,7 @@
 
 use quorate_sim::{
     Options,
-    misbehaving_clients::history::OpIndex,
+    clients::history::OpIndex,
     test_cluster::{RequestResult, TestCluster},
 };
 use quorate_wire::{Condition, ErrorCode};

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use quorate_core::storage::{Table, format};
 use quorate_sim::{
     Options,
-    misbehaving_clients::history::ReadContext,
+    clients::history::ReadContext,
     oracle::observe::{delta_write_counts::DeltaCounts, digest_read_counts::DigestCounts},
     test_cluster::TestCluster,
 };

@@ -2,8 +2,7 @@
 //! delivery. Fallbacks never reuse a dot.
 
 use quorate_sim::{
-    Options, misbehaving_clients::history::ReadContext, oracle::ExemptionCounts,
-    test_cluster::TestCluster,
+    Options, clients::history::ReadContext, oracle::ExemptionCounts, test_cluster::TestCluster,
 };
 use quorate_store::memory::DiskImage;
 use quorate_wire::Condition;

@@ -1,7 +1,7 @@
 //! Clients that forge contexts, create many siblings, overload nodes, and set short deadlines.
 
 use bytes::Bytes;
-use quorate_sim::{Options, misbehaving_clients::history::OpIndex, test_cluster::TestCluster};
+use quorate_sim::{Options, clients::history::OpIndex, test_cluster::TestCluster};
 use quorate_wire::{Condition, ErrorCode};
 
 const KEY: u32 = 0;

@@ -4,8 +4,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
 use quorate_sim::{
-    Options, faults::nemesis::Fault, misbehaving_clients::history::OpIndex,
-    test_cluster::TestCluster,
+    Options, clients::history::OpIndex, faults::nemesis::Fault, test_cluster::TestCluster,
 };
 use quorate_wire::{Condition, ErrorCode, Request, Response, WriteRequest};
 

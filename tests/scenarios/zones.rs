@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use quorate_sim::{Options, misbehaving_clients::workload::CallOutcome, test_cluster::TestCluster};
+use quorate_sim::{Options, clients::workload::CallOutcome, test_cluster::TestCluster};
 use quorate_wire::{Condition, Response};
 
 const KEY: u32 = 0;

@@ -83,7 +83,7 @@ pub enum OpenError {
         dir: PathBuf,
     },
     /// The directory belongs to a cluster version that this release no longer supports.
-    #[error("the data in {} cannot be used, and is unchanged: {NotFinalized}", dir.display())]
+    #[error("the data in {} cannot be used, and is unchanged: {UpgradeNotFinalized}", dir.display())]
     NotFinalized {
         /// The path of the data directory.
         dir: PathBuf,

@@ -466,7 +466,7 @@ impl Operation for HandoffOp {
             Input::Reply(reply) if is_comparing => self.on_digest_reply(cx, reply),
             Input::Reply(reply) => self.on_recipient_ack(cx, reply),
             Input::Notice(LocalResultNotice::BulkItemDone(number, done)) => {
-                self.on_job_done(cx, number, done)
+                self.on_job_done(cx, number, done);
             }
             Input::Timeout if is_comparing && cx.now.mono < self.deadline => {
                 self.comparison.calls.resend_if_due(cx);

@@ -95,7 +95,7 @@ impl Components {
             } => peer_requests::merge_from_peer(cx, from, id, &key, record, gc_epoch),
             Message::Replicated { id, verdict } => self.route_write_ack(shared, from, id, verdict),
             Message::BaseMissing { id, key } => {
-                peer_requests::on_missing_delta_base(cx, from, id, &key)
+                peer_requests::on_missing_delta_base(cx, from, id, &key);
             }
             Message::Fetch { id, request, .. } => peer_requests::on_fetch(cx, from, id, &request),
             Message::FindAbsent { id, request, .. } => {

@@ -81,7 +81,7 @@ impl Components {
         let cx = &mut shared.cx();
         match continuation {
             AfterPersistAction::Send(to, message) => {
-                cx.out.send(to, TrafficClass::Control, *message)
+                cx.out.send(to, TrafficClass::Control, *message);
             }
             AfterPersistAction::SendDigest(receipt) => send_digest(cx, *receipt),
             AfterPersistAction::AdoptConfig(config) => self.adopt_config(shared, &config),
@@ -150,7 +150,7 @@ impl Components {
                 shared.clock.on_timestamp_bound_written(io_id, false);
             }
             Some(AfterPersistAction::DerivedTable) => {
-                self.derived_tables().on_batch_disk_full(cx, io_id)
+                self.derived_tables().on_batch_disk_full(cx, io_id);
             }
             Some(_) => {}
             None => {

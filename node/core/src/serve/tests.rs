@@ -188,7 +188,7 @@ fn replica_rejection_does_not_count_towards_w() {
 fn write_quorum_error_gives_reason_per_replica() {
     let mut fixture = Fixture::new(3);
     let put = fixture.put(&fixture.key_by_ownership(true), |write| {
-        write.timeout_ms = 1_000
+        write.timeout_ms = 1_000;
     });
     let (from, id) = fixture.take_replicate_messages()[0];
     let verdict = WriteAck::Overloaded(Limit::DiskFull);

@@ -131,11 +131,8 @@ pub(super) fn boot(
     let bootstrap_ms = (!discovered.is_stored).then(|| clock.now().wall_ms);
     let bootstrap_info =
         split_brain_recovery::read_or_store_bootstrap_info(&config.data_dir, bootstrap_ms)?;
-    let writes = discovered
-        .unsaved_metadata_writes()
-        .into_iter()
-        .chain(site)
-        .collect();
+    let unsaved = discovered.unsaved_metadata_writes();
+    let writes = unsaved.into_iter().chain(site).collect();
     let identity = establish_identity(config, &mut engine, cluster, me.id, &opened, writes, clock)?;
     if !membership.exists() {
         membership.save(&joiner.seed_addresses);

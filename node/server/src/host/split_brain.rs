@@ -201,7 +201,7 @@ impl Host {
         self.drive_node(|inner, now| {
             inner
                 .node
-                .handle_new_peer_process(now, peer, &hello.address)
+                .handle_new_peer_process(now, peer, &hello.address);
         });
     }
 }

@@ -31,7 +31,7 @@ pub(super) fn start_receiving(frontend: &Arc<RedisFrontend>) {
             }
             // Ignore a send error: the node stops.
             Some(Broadcast::Published(message)) => {
-                drop(arrived.send((message, pool.reserve_without_waiting(size))))
+                drop(arrived.send((message, pool.reserve_without_waiting(size))));
             }
             Some(Broadcast::ClaimTurn { key, turn }) => {
                 frontend

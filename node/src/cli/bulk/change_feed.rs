@@ -106,7 +106,7 @@ impl FeedArgs {
                     ));
                 }
                 Some(reason) if progressed.elapsed() > 4 * RETRY_PAUSE => {
-                    notes.print_wait_reason(&[reason])
+                    notes.print_wait_reason(&[reason]);
                 }
                 Some(_) => {}
             }

@@ -122,7 +122,7 @@ pub(crate) fn writes_recording_loss(
                     key: MERKLE_VALID_MARKER_KEY.into(),
                 }),
                 Table::Index | Table::Feed | Table::DueWork => {
-                    gaps.extend([PLACEHOLDER_LOST_RANGE])
+                    gaps.extend([PLACEHOLDER_LOST_RANGE]);
                 }
             }
         }

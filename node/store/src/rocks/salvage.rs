@@ -68,7 +68,7 @@ pub(crate) fn open(
                 sources.push(source);
             }
             Err(error) => {
-                errors.record_file_error(&file, format!("none of it can be read ({error})"))
+                errors.record_file_error(&file, format!("none of it can be read ({error})"));
             }
         }
     }

@@ -71,7 +71,7 @@ impl RingCommandHandler<'_> {
                 cx.reply(self.origin, Response::Plan(Box::new(reply)));
             }
             RingRequest::Commit { digest, force } => {
-                self.commit_plan(cx, digest, force.as_deref())?
+                self.commit_plan(cx, digest, force.as_deref())?;
             }
             RingRequest::Abort => self.abort_ring_change(cx)?,
             RingRequest::Transfers => {

@@ -96,7 +96,7 @@ pub(super) fn describe_site_loss_impact(ring: &Ring, buckets: &[BucketInfo]) -> 
                     stopped.push(bucket.name.as_str());
                 }
                 ReplicationProtocol::Consensus if has_the_majority => {
-                    fragile.push(bucket.name.as_str())
+                    fragile.push(bucket.name.as_str());
                 }
                 ReplicationProtocol::Consensus => {}
                 ReplicationProtocol::Eventual(_) => newest.push(bucket.name.as_str()),

@@ -50,14 +50,8 @@ pub(crate) fn begin(
         MaintenanceRequest::Hints => {
             // Nodes that have left the ring may still hold hints.
             let nodes = status::admitted_members(cx.cluster);
-            poll_nodes(
-                cx,
-                origin,
-                nodes,
-                &CountHints,
-                short_deadline,
-                hint_report::build_hints_report,
-            );
+            let report = hint_report::build_hints_report;
+            poll_nodes(cx, origin, nodes, &CountHints, short_deadline, report);
         }
         MaintenanceRequest::Scrub { start } => {
             let call = AskScrub { begin: start };
@@ -90,14 +84,8 @@ pub(crate) fn begin(
             // The listing shows each value's remaining time to live, which needs the cluster's time.
             cx.cluster_time_ms().ok_or_else(unknown_time_error)?;
             let call = quarantine_listing::page_request(after.unwrap_or_default());
-            call_node(
-                cx,
-                origin,
-                node,
-                &call,
-                deadline,
-                quarantine_listing::build_listing_response,
-            );
+            let report = quarantine_listing::build_listing_response;
+            call_node(cx, origin, node, &call, deadline, report);
         }
         MaintenanceRequest::Discard { node, ids } => {
             let node = find_node_by_name(cx, &node)?;

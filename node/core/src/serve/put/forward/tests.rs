@@ -318,7 +318,7 @@ fn coordinator_timeout_error_reaches_client() {
             fixture.put(&key, |write| "strong".clone_into(&mut write.bucket))
         } else {
             fixture.put(&fixture.key_by_ownership(false), |write| {
-                write.sloppy = Some(false)
+                write.sloppy = Some(false);
             })
         };
         let first = take_forwards(&mut fixture).remove(0);

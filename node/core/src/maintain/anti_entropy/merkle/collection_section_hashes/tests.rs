@@ -118,7 +118,7 @@ impl SectionsModel {
                 self.page = Some((all.by_ref().take(3).collect(), all.next().is_some()));
             }
             Some(NextMaintenanceStep::Write(rows)) if rows.is_empty() => {
-                self.advance(MaintenanceTrigger::Written)
+                self.advance(MaintenanceTrigger::Written);
             }
             Some(NextMaintenanceStep::Write(rows)) => self.writes.push_back((rows, None)),
             Some(NextMaintenanceStep::Wait(_) | NextMaintenanceStep::Idle) | None => {}
