@@ -128,7 +128,7 @@ impl Gossip {
             } => self.on_indirect_ping_request(now, from, sequence, target),
             MessageKind::Nack(sequence) => self.on_nack(sequence),
             MessageKind::Push { first, last } => {
-                self.on_membership_sync_push(from, first, last, &updates)
+                self.on_membership_sync_push(from, first, last, &updates);
             }
             MessageKind::Pull => self.on_membership_sync_reply(now),
         }

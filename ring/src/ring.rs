@@ -171,8 +171,9 @@ impl Ring {
         self.next_ring_with_replacements(members, &BTreeMap::new())
     }
 
-    /// Returns the next ring like [`next_ring_for_members`](Self::next_ring_for_members), but some new members take over
-    /// the list positions of old members. `replacements` maps each replaced member to its replacement.
+    /// Returns the next ring like [`next_ring_for_members`](Self::next_ring_for_members), but some new
+    /// members take over the list positions of old members. `replacements` maps each replaced member to its
+    /// replacement.
     pub(crate) fn next_ring_with_replacements(
         &self,
         members: Vec<Member>,

@@ -61,7 +61,7 @@ const LAYERS: &[(&str, &[&str], &str)] = &[
     (
         "client/src",
         &[],
-        "transport tls profile contexts_and_ids error policy connection routing api admin raw blocking",
+        "transport tls profile contexts_and_ids error policy connection routing api raw admin blocking",
     ),
     (
         "node/core/src",

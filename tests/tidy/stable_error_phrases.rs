@@ -6,7 +6,7 @@ use super::{assert_no_problems, sources};
 const PINNED: &[(&str, &str)] = &[
     ("\"; nothing was applied\"", "client/wire/src/error"),
     ("ask for fewer with a lower r\"", "core/src/serve/get"),
-    ("ask for fewer with a lower {what}\"", "core/src/cluster"),
+    ("ask for fewer with a lower {option}\"", "core/src/cluster"),
     ("ask for fewer sites", "core/src/cluster"),
     ("\"Retry with the same", "core/src/serve/put"),
     ("\"Retry with the same", "core/src/serve/strong"),

@@ -300,7 +300,8 @@ impl Pool {
     }
 
     /// Returns the open connection to a node, or connects. Callable from any runtime. Waits at most
-    /// [`SLOW_DIAL_FAILOVER_AFTER`]; a slower attempt continues in the background, so that a retry can use it.
+    /// [`SLOW_DIAL_FAILOVER_AFTER`]; a slower attempt continues in the background, so that a retry can use
+    /// it.
     pub(crate) async fn get_or_dial_connection(
         self: &Arc<Self>,
         link: Arc<NodeLink>,

@@ -127,7 +127,8 @@ struct RetryState<'a> {
     /// True if an earlier attempt may have been applied.
     maybe_applied: bool,
     attempts: u32,
-    /// The number of errors so far that allow only a few retries on other nodes ([`RetryDecision::FewNodes`]).
+    /// The number of errors so far that allow only a few retries on other nodes
+    /// ([`RetryDecision::FewNodes`]).
     node_errors: u32,
     /// The last error that a node returned.
     last_node_error: Option<ErrorBody>,

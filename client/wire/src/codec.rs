@@ -2,8 +2,8 @@
 //!
 //! Bodies are `MessagePack` maps with named fields, decoded by `rmp-serde`. A missing optional field gets its
 //! default. An unknown field is rejected in a request, and ignored in a response. Trailing bytes, unknown
-//! kinds, and nesting deeper than [`NESTING_DEPTH_MAX`] are rejected. Declared lengths are validated before any
-//! memory is allocated.
+//! kinds, and nesting deeper than [`NESTING_DEPTH_MAX`] are rejected. Declared lengths are validated before
+//! any memory is allocated.
 
 use bytes::BytesMut;
 use rmp_serde::decode::{Error as BodyError, ReadRefReader};

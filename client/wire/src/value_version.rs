@@ -38,7 +38,8 @@ pub struct Version {
     /// In document buckets: the field values that lost to concurrent writes, and are not in `value`.
     #[serde(default, skip_serializing_if = "Conflicts::is_empty")]
     pub conflicts: Conflicts,
-    /// The number of further fields with conflicts. They are not listed because of [`CONFLICT_JSON_POINTER_BYTES_MAX`].
+    /// The number of further fields with conflicts. They are not listed because of
+    /// [`CONFLICT_JSON_POINTER_BYTES_MAX`].
     #[serde(default, skip_serializing_if = "is_zero")]
     pub omitted_conflicts: u32,
 }

@@ -734,7 +734,7 @@ impl Replica {
                 return AwaitedStoreWrite::ForNextWrite;
             }
             LocalRecord::Unreadable if deletes_unreadable => {
-                self.delete_unconditionally(io_ids, entry, location)
+                self.delete_unconditionally(io_ids, entry, location);
             }
             LocalRecord::Present(_) | LocalRecord::Unreadable | LocalRecord::Absent => {}
         }

@@ -208,9 +208,7 @@ fn field_or_member_command(
         SortedBucketItemCommand::Del => step(keys::del, EffectOnValue::Deletes),
         SortedBucketItemCommand::Exists => step(keys::exists, EffectOnValue::NeedsPresence),
         SortedBucketItemCommand::Get => step(strings::get, EffectOnValue::NeedsValue),
-        SortedBucketItemCommand::IncrBy => {
-            step(strings::incrby, EffectOnValue::effect_of_incrby(args))
-        }
+        SortedBucketItemCommand::IncrBy => step(strings::incrby, EffectOnValue::of_incrby(args)),
         SortedBucketItemCommand::IncrByFloat => {
             step(strings::incrbyfloat, EffectOnValue::NeedsValue)
         }

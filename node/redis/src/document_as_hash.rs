@@ -74,8 +74,8 @@ pub(crate) fn unsupported_error(name: &str) -> Reply {
     ))
 }
 
-/// Builds the merge patch for commands that passed [`check_command_supported`]. A field is included even if its value
-/// is unchanged, because the write must win over a concurrent removal and resolve any conflict.
+/// Builds the merge patch for commands that passed [`check_command_supported`]. A field is included even if
+/// its value is unchanged, because the write must win over a concurrent removal and resolve any conflict.
 pub(crate) fn build_merge_patch<'a>(steps: impl Iterator<Item = &'a KeyCommand>) -> Bytes {
     let text = |word: &'a Bytes| str::from_utf8(word).ok();
     let mut fields: BTreeMap<&str, Option<&str>> = BTreeMap::new();

@@ -68,8 +68,8 @@ impl Script {
         RUN_STACK_BYTES + source.len().min(SOURCE_BYTES_MAX) * STACK_PER_SOURCE_BYTE
     }
 
-    /// Compiles a script. Call this on a thread with [enough stack](Self::stack_bytes_to_compile): an overflow
-    /// ends the process.
+    /// Compiles a script. Call this on a thread with [enough stack](Self::stack_bytes_to_compile): an
+    /// overflow ends the process.
     ///
     /// # Errors
     ///

@@ -323,7 +323,7 @@ impl DataDirectory {
         match self.kind {
             EngineKind::Fjall => writeln!(file, "{FORMAT_FILE_TEXT_PREFIX}{format}")?,
             EngineKind::RocksDb => {
-                writeln!(file, "{FORMAT_FILE_TEXT_PREFIX}{format} {}", self.kind)?
+                writeln!(file, "{FORMAT_FILE_TEXT_PREFIX}{format} {}", self.kind)?;
             }
         }
         file.as_file().sync_all()?;

@@ -200,8 +200,8 @@ impl Outbox {
         self.internal_events.push_back(event);
     }
 
-    /// Queues an internal event like [`emit_internal_event`](Self::emit_internal_event), but ahead of all other queued
-    /// work.
+    /// Queues an internal event like [`emit_internal_event`](Self::emit_internal_event), but ahead of all
+    /// other queued work.
     pub(crate) fn emit_urgent_event(&mut self, event: InternalEvent) {
         self.urgent_events.push_back(event);
     }

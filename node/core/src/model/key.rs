@@ -41,7 +41,8 @@ pub struct RecordKey {
     /// The bucket.
     #[serde(rename = "b")]
     pub bucket: BucketId,
-    /// The key that the client chose. In a sorted bucket, the [name](record_name::encode_key_and_sort) of the item.
+    /// The key that the client chose. In a sorted bucket, the [name](record_name::encode_key_and_sort) of the
+    /// item.
     #[serde(rename = "k", deserialize_with = "deserialize_bounded_key")]
     pub key: Bytes,
 }

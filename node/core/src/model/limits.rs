@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use quorate_wire::frame::VALUE_BYTES_MAX;
 
-/// Allowance for metadata: a record may exceed [`Limits::total_sibling_bytes_max`] by this much (`record_bytes`).
+/// Allowance for metadata: a record may exceed [`Limits::total_sibling_bytes_max`] by this much
+/// (`record_bytes`).
 pub const RECORD_METADATA_BYTES: usize = 1 << 20;
 
 /// Limits and timeouts of one node.

@@ -134,7 +134,7 @@ impl Components {
         match caller {
             JobRequester::Nobody => {}
             JobRequester::AntiEntropy(task) => {
-                self.anti_entropy.on_job_done(cx, task, record_key, done)
+                self.anti_entropy.on_job_done(cx, task, record_key, done);
             }
             JobRequester::HintLookup(number) => self.hints.on_hint_read(cx, number, location, done),
             JobRequester::Expiry(position) => {

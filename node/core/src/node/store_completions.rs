@@ -144,7 +144,7 @@ impl Components {
                 self.directory.on_quarantine_disk_full(cx);
             }
             Some(AfterPersistAction::LeftRingCleared(left)) => {
-                undo_clearing_left_ring_flag(cx, left)
+                undo_clearing_left_ring_flag(cx, left);
             }
             Some(AfterPersistAction::TimestampLease) => {
                 shared.clock.on_timestamp_bound_written(io_id, false);

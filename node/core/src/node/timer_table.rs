@@ -32,7 +32,7 @@ const TIMERS: &[Timer] = &[
         fire: |components, shared| {
             components
                 .operations
-                .wake_timed_out_operations(&mut shared.cx())
+                .wake_timed_out_operations(&mut shared.cx());
         },
     },
     Timer {

@@ -120,7 +120,7 @@ impl Replica {
                 check_record_size(&location.key, seen, stored, bytes_max, now_ms).inspect_err(
                     |_| {
                         self.counters
-                            .record_ack_state(dot, IncrementAckState::Acknowledged)
+                            .record_ack_state(dot, IncrementAckState::Acknowledged);
                     },
                 )?;
                 let result = JobResult::Coordinated {

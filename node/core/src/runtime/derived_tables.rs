@@ -8,8 +8,8 @@
 //! - **Order.** Each staged write is finished exactly once, in the order of staging. Tables are called per
 //!   record, so a batch may contain any number of records.
 //! - **Full disks.** The store may reject any batch, and still apply later ones. The table is notified.
-//! - **Losses.** A table is notified of each [`RecordLossEvent`]. The batch that deletes the store's loss marker
-//!   also invalidates the table on disk, so an incomplete table cannot look complete after a crash.
+//! - **Losses.** A table is notified of each [`RecordLossEvent`]. The batch that deletes the store's loss
+//!   marker also invalidates the table on disk, so an incomplete table cannot look complete after a crash.
 //! - **Maintenance.** A table has at most one store command in flight, and pauses during a quarantine.
 //!
 //! To add a table, implement the trait, give it a [`Table`], and list it in `Components::derived_tables`.

@@ -32,8 +32,8 @@ pub(crate) enum Input {
     Cancel,
     /// The node has adopted a new cluster configuration, so keys may have other owners.
     ConfigChanged,
-    /// The GC epoch has risen in the operation's [`HeldGcEpochSlots`]. Records that it has read may hold deleted
-    /// values, and peers reject them.
+    /// The GC epoch has risen in the operation's [`HeldGcEpochSlots`]. Records that it has read may hold
+    /// deleted values, and peers reject them.
     GcEpochRaised,
 }
 

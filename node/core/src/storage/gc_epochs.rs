@@ -117,7 +117,8 @@ impl GcEpochs {
     }
 
     /// Prepares to raise the GC epochs of all slots, because a member was suspended in this
-    /// ring epoch. Returns the encoded GC epochs, which the caller must store durably before `commit_raise_all`.
+    /// ring epoch. Returns the encoded GC epochs, which the caller must store durably before
+    /// `commit_raise_all`.
     pub(crate) fn prepare_raise_all(&mut self, epoch: RingEpoch) -> Bytes {
         for pending in &mut self.pending {
             *pending = pending.after_member_suspension(epoch).max(*pending);

@@ -375,7 +375,8 @@ mod tests {
                     trie.range_hash(DEPTH.leaves_under_prefix(prefix)),
                     naive_hash(&records, DEPTH.leaves_under_prefix(prefix))
                 );
-                let children = DEPTH.child_prefixes(prefix).map(|child| trie.range_hash(DEPTH.leaves_under_prefix(child)));
+                let children = DEPTH.child_prefixes(prefix)
+                    .map(|child| trie.range_hash(DEPTH.leaves_under_prefix(child)));
                 if !DEPTH.is_leaf(prefix) && depth % 4 == 0 {
                     let sum = children.fold(0, u64::wrapping_add);
                     prop_assert_eq!(sum, trie.range_hash(DEPTH.leaves_under_prefix(prefix)));

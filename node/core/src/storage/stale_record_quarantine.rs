@@ -142,8 +142,8 @@ pub fn encode_reason_and_record(why: QuarantineReason, record: &[u8]) -> Bytes {
     out.freeze()
 }
 
-/// Decodes a value from [`encode_reason_and_record`] into the reason and the record's bytes. None if the value is corrupt
-/// or has a newer format. The record itself has its own checksum.
+/// Decodes a value from [`encode_reason_and_record`] into the reason and the record's bytes. None if the
+/// value is corrupt or has a newer format. The record itself has its own checksum.
 #[must_use]
 pub fn decode_reason_and_record(value: &Bytes) -> Option<(QuarantineReason, Bytes)> {
     match value[..] {

@@ -96,11 +96,11 @@ impl EffectOnValue {
         }
     }
 
-    pub(crate) fn effect_of_incrby(args: &[Bytes]) -> Self {
+    pub(crate) fn of_incrby(args: &[Bytes]) -> Self {
         integer_arg(&args[0]).map_or(Self::NeedsValue, Self::Adds)
     }
 
-    pub(super) fn effect_of_decrby(args: &[Bytes]) -> Self {
+    pub(super) fn of_decrby(args: &[Bytes]) -> Self {
         let amount = integer_arg(&args[0]).ok().and_then(i64::checked_neg);
         amount.map_or(Self::NeedsValue, Self::Adds)
     }

@@ -173,7 +173,8 @@ pub(crate) fn strlen(entry: &mut KeyState, _: Args<'_>, _: &mut CommandEnv) -> C
     Ok(Reply::from_count(string_or_empty(entry)?.len()))
 }
 
-/// Like [`resolve_index_range`], but an end before the start of the string means its first byte, as in `GETRANGE`.
+/// Like [`resolve_index_range`], but an end before the start of the string means its first byte, as in
+/// `GETRANGE`.
 fn substring_range(start: i64, end: i64, len: usize) -> std::ops::Range<usize> {
     if start < 0 && end < start {
         return 0..0;

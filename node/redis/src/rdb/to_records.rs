@@ -193,7 +193,7 @@ impl ValueBuilder {
             (ValueElement::TooLarge, _) => return Err(SkipReason::TooLarge),
             (ValueElement::Field(_, _, Some(_)), _) => return Err(SkipReason::FieldExpiry),
             (ValueElement::Field(name, text, _), Some(Value::Hash(hash))) => {
-                _ = hash.insert(name, text)
+                _ = hash.insert(name, text);
             }
             (ValueElement::Member(name), Some(Value::Set(set))) => _ = set.insert(name),
             (ValueElement::ZsetMember(name, score), Some(Value::Zset(set))) => {

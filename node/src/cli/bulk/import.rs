@@ -115,7 +115,8 @@ pub(crate) struct ImportArgs {
     #[arg(long)]
     swap: bool,
     /// Number of lines to write concurrently. The writes are sent in batches.
-    #[arg(long, default_value_t = CONCURRENT_KEYS_MAX, value_parser = clap::value_parser!(u16).range(1..=4096))]
+    #[arg(long, default_value_t = CONCURRENT_KEYS_MAX)]
+    #[arg(value_parser = clap::value_parser!(u16).range(1..=4096))]
     concurrency: u16,
 }
 

@@ -150,7 +150,11 @@ impl CompactArgs {
                 needs_request |= responds && node.awaited_request.is_none();
             }
             start = needs_request;
-            let json = json!({ "nodes": nodes.values().map(NodeCompactionProgress::to_json).collect::<Vec<_>>() });
+            let progress: Vec<_> = nodes
+                .values()
+                .map(NodeCompactionProgress::to_json)
+                .collect();
+            let json = json!({ "nodes": progress });
             let has_failed = |node: &NodeCompactionProgress| node.failure_reason().is_some();
             if nodes
                 .values()

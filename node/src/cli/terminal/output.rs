@@ -90,7 +90,7 @@ impl Out {
                 self.sink = OutputSink::Captured(view::json_text(view));
             }
             (OutputSink::Stdout(out), OutputFormat::Json) => {
-                writeln!(out, "{}", view::json_text(view))?
+                writeln!(out, "{}", view::json_text(view))?;
             }
             (OutputSink::Stdout(out), OutputFormat::Table) => {
                 for text in lines() {

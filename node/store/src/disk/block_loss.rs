@@ -85,8 +85,9 @@ fn quarantine_record(view: &dyn EngineReadView, key: &Bytes, head: &Bytes) -> Op
     (!writes.is_empty()).then_some(writes)
 }
 
-/// Returns the writes that record the loss of these key ranges, to be applied after [`writes_invalidating_stale_row`]'s.
-/// `corrupt` reads the store with its corrupt blocks, and `surviving` returns only the rows that remain.
+/// Returns the writes that record the loss of these key ranges, to be applied after
+/// [`writes_invalidating_stale_row`]'s. `corrupt` reads the store with its corrupt blocks, and `surviving`
+/// returns only the rows that remain.
 ///
 /// # Errors
 ///

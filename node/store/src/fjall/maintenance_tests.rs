@@ -489,7 +489,7 @@ fn multi_bucket_scan_matches_sorted_map() {
                 match page.items.last() {
                     Some((last, _)) if reverse => bounds.end = last.clone(),
                     Some((last, _)) => {
-                        bounds.start = quorate_core::model::key::next_store_key(last)
+                        bounds.start = quorate_core::model::key::next_store_key(last);
                     }
                     None => break,
                 }

@@ -9,7 +9,8 @@
 //! | [`document`] | merge field by field | observed-remove map of multi-value registers (a CRDT) |
 //! | [`strong`] | are put in one order | linearizable register (`CASPaxos`) |
 //!
-//! Other code does not match on the mode, but consults `BucketRules`, `WriteCoordinationRules` or `RecordModeBehavior`.
+//! Other code does not match on the mode, but consults `BucketRules`, `WriteCoordinationRules` or
+//! `RecordModeBehavior`.
 //!
 //! # Adding a mode
 //!

@@ -145,7 +145,7 @@ impl FeedOp {
             || request.digests.len() > DIGESTS_PER_REQUEST_MAX
         {
             return Err(invalid_argument_error(format!(
-                "limit must be 1 to {KEYS_PAGE_MAX}, and at most {DIGESTS_PER_REQUEST_MAX} digests are allowed"
+                "limit must be 1 to {KEYS_PAGE_MAX}, with at most {DIGESTS_PER_REQUEST_MAX} digests"
             )));
         }
         let bucket = find_bucket_with_feed(cx, &request.bucket)?;

@@ -1,4 +1,5 @@
-//! The second phase of a write: waits while the local replica creates the version (`replica::run_client_write_job`).
+//! The second phase of a write: waits while the local replica creates the version
+//! (`replica::run_client_write_job`).
 //!
 //! Another replica takes over as coordinator if the local record is slow to read, or if it is corrupt and
 //! cannot be recovered from a quorum.

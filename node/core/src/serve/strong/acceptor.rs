@@ -65,7 +65,7 @@ pub(crate) fn on_vote_stored(
                 .send(to, TrafficClass::Data, Message::BaseMissing { id, key });
         }
         JobResult::Rejected(Rejection::Limit(limit)) => {
-            cx.out.emit_event(Event::Rejected { limit })
+            cx.out.emit_event(Event::Rejected { limit });
         }
         JobResult::Read(_)
         | JobResult::Coordinated { .. }

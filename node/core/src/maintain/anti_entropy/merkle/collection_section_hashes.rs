@@ -295,7 +295,7 @@ impl SectionHashIndex {
                 }
             }
             (MaintenanceTrigger::Rejected, PendingSectionIo::Saving(ends)) => {
-                self.unsaved.extend(ends)
+                self.unsaved.extend(ends);
             }
             (
                 MaintenanceTrigger::Scanned { .. }

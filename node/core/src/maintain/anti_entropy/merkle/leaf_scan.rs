@@ -119,7 +119,8 @@ impl LeafScan {
         &self.leaves[self.leaf_index..self.leaves.len().min(self.leaf_index + self.page_width)]
     }
 
-    /// Returns the index of the key's leaf in `leaves_in_current_page`, or `Err` if the key lies between those leaves.
+    /// Returns the index of the key's leaf in `leaves_in_current_page`, or `Err` if the key lies between
+    /// those leaves.
     fn leaf_index_for_key(&self, store_key: &Bytes) -> Result<usize, usize> {
         match store_key.first_chunk() {
             Some(token) if self.page_width > 1 => {

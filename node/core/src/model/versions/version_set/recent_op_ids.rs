@@ -27,9 +27,9 @@ pub const RETAINED_OP_IDS_MIN: usize = 64;
 /// A flush keeps at most this many ids of superseded operations, besides the writer table.
 pub const RETAINED_OP_IDS_MAX: usize = 1_024;
 
-/// A key keeps more than [`RETAINED_OP_IDS_MIN`] operation ids only if they are at most this many milliseconds
-/// older than the newest. A request that the client has retried at another node may still be in transit
-/// for that long.
+/// A key keeps more than [`RETAINED_OP_IDS_MIN`] operation ids only if they are at most this many
+/// milliseconds older than the newest. A request that the client has retried at another node may still be in
+/// transit for that long.
 pub const EXTRA_IDS_RETENTION_MS: u64 = 10_000;
 
 /// How long a key keeps the id of a superseded write, in milliseconds. A later retry may create a duplicate.

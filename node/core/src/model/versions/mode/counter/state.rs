@@ -17,8 +17,8 @@
 //! to a TTL window, and counts only if that window ends after `expired_until`.
 //!
 //! Only its actor changes a shard, so this is a PN-counter (Shapiro, Preguiça, Baquero, Zawirski). An
-//! increment that was applied twice stays in both shards, and a *duplicate* entry ([`DuplicateIncrementDots`])
-//! subtracts the surplus. Sums wrap at 64 bits. No rule assumes a quorum.
+//! increment that was applied twice stays in both shards, and a *duplicate* entry
+//! ([`DuplicateIncrementDots`]) subtracts the surplus. Sums wrap at 64 bits. No rule assumes a quorum.
 //!
 //! `versions::new_actor_rules` retires actors, and `maintain::gc` gets the owners to agree on a compaction.
 

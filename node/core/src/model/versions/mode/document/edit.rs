@@ -128,7 +128,7 @@ impl Editor<'_> {
         field.children.retain_mut(|child| {
             match values.next_if(|(name, _)| child.name == name.as_bytes()) {
                 Some((_, value)) if self.kind.is_patch() && value.is_null() => {
-                    self.remove_replaceable_entries(child)
+                    self.remove_replaceable_entries(child);
                 }
                 Some((name, value)) => {
                     is_set |= self.write(child, path.child_path_hash(name.as_bytes()), value);

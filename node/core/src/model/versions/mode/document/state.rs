@@ -1,8 +1,8 @@
 //! The state of a document, and its merge: an observed-remove map whose fields are multi-value registers.
 //!
 //! After a retry, two coordinators may apply one request under different dots. These *copies* share a
-//! [`RequestDedupTag`], write the same paths, and count as one write. If a state knows a tag but has no entry with
-//! that tag in some field, it has replaced the field's value for every copy.
+//! [`RequestDedupTag`], write the same paths, and count as one write. If a state knows a tag but has no entry
+//! with that tag in some field, it has replaced the field's value for every copy.
 
 use bytes::Bytes;
 use smallvec::SmallVec;
@@ -81,7 +81,8 @@ pub(crate) struct FieldEntry {
     /// True if a write of lower rank has replaced this entry. The entry is kept, hidden, because the retries
     /// of two writes can replace each other, which would otherwise lose both values.
     pub(crate) is_superseded: bool,
-    /// The tags of the superseded entries that this entry replaced. `ResolvedDocument` decides which of them stay hidden.
+    /// The tags of the superseded entries that this entry replaced. `ResolvedDocument` decides which of them
+    /// stay hidden.
     pub(crate) supersedes: Box<[RequestDedupTag]>,
 }
 
