@@ -15,7 +15,7 @@ fn check(c: &mut Criterion) {
         scoped: true,
         expires: None,
     };
-    let sign = |key: &SigningKey| key.sign(&claims).expect("there is randomness").text;
+    let sign = |key: &SigningKey| key.issue_token(&claims).expect("there is randomness").text;
     for (name, token) in [
         ("check a cached token", sign(&own)),
         ("reject a forged token", sign(&foreign)),

@@ -136,12 +136,12 @@ impl ErrorBody {
     /// Adds to the message that nothing was applied.
     #[must_use]
     pub fn not_applied(self) -> Self {
-        self.with_outcome("; nothing was applied")
+        self.with_outcome_text("; nothing was applied")
     }
 
     /// Appends `outcome` to `message`, but not to `problem`. It must start with a separator such as `; `.
     #[must_use]
-    pub fn with_outcome(mut self, outcome: &str) -> Self {
+    pub fn with_outcome_text(mut self, outcome: &str) -> Self {
         self.append_to_message(outcome);
         self
     }

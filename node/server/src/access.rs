@@ -10,5 +10,5 @@ pub mod user;
 pub(crate) use self::{
     connection_admission::PortFull,
     connection_limits::{ConnectionLimits, Port},
-    connection_registry::{BusyGuard, ConnectionHandle, Connections},
+    connection_registry::{BusyConnectionGuard, ConnectionHandle, ConnectionRegistry},
 };

@@ -32,7 +32,7 @@ use serde::{Deserialize, Serialize};
 pub use self::{
     engine::EngineSetting,
     redis::{MultiKeyTransactionPolicy, PipelineOrdering},
-    units::{SizeSetting, TimeSetting},
+    units::{DurationSetting, SizeSetting},
 };
 
 /// The number of databases that Redis clients can select.
@@ -95,7 +95,7 @@ pub struct NodeConfig {
     /// How long a stopped or drained node continues to serve requests, while
     /// `/health/ready` already returns 503.
     #[serde(default = "default_drain_grace")]
-    pub drain_grace: TimeSetting,
+    pub drain_grace: DurationSetting,
     /// The memory that the node may use. The default is half of what the machine or its cgroup allows.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub memory: Option<SizeSetting>,
@@ -120,7 +120,7 @@ pub struct NodeConfig {
     pub durability: DurabilityMode,
     /// The time between disk syncs, if `durability` is `interval`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub sync_interval: Option<TimeSetting>,
+    pub sync_interval: Option<DurationSetting>,
     /// The free disk space below which the node accepts no new data. Deletes and
     /// messages between replicas continue, down to the store's own reserve of 16 times `table_size`.
     #[serde(default = "default_disk_free_min")]
@@ -136,7 +136,7 @@ pub struct NodeConfig {
     /// correctness, since all owners have to agree to the deletion. At least 15 minutes, because nodes
     /// remember operation ids for that long.
     #[serde(default = "default_tombstone_age")]
-    pub tombstone_age: TimeSetting,
+    pub tombstone_age: DurationSetting,
     /// The maximum size of the hints for other nodes, on disk. Each hint counts as 256 bytes more
     /// than its content. Beyond the maximum, other nodes have to serve as fallbacks.
     #[serde(default = "default_hint_space")]
@@ -203,13 +203,13 @@ const fn default_scrub_per_second() -> SizeSetting {
 
 /// The default allows two or three health checks of a load balancer, and is shorter than the time
 /// after which supervisors kill a process.
-const fn default_drain_grace() -> TimeSetting {
-    TimeSetting(Duration::from_secs(10))
+const fn default_drain_grace() -> DurationSetting {
+    DurationSetting(Duration::from_secs(10))
 }
 
 /// The default frees disk space soon, and still leaves time to investigate what was deleted.
-const fn default_tombstone_age() -> TimeSetting {
-    TimeSetting(Duration::from_hours(1))
+const fn default_tombstone_age() -> DurationSetting {
+    DurationSetting(Duration::from_hours(1))
 }
 
 /// The default holds about 15 million changes.
@@ -288,7 +288,7 @@ impl Default for ClusterSection {
 #[serde(deny_unknown_fields)]
 pub struct SimulatedSiteDelay {
     /// The one-way delay between two sites.
-    pub each_way: TimeSetting,
+    pub each_way: DurationSetting,
     /// The file that lists the addresses of each site on one line.
     pub sites_file: PathBuf,
 }
@@ -427,7 +427,7 @@ impl NodeConfig {
     }
 
     /// Returns the name of the bucket behind each Redis database, in the order of their numbers.
-    pub(crate) fn redis_databases(&self) -> Vec<String> {
+    pub(crate) fn redis_database_buckets(&self) -> Vec<String> {
         let name = |number| match (self.redis_buckets.get(number as usize), number) {
             (Some(name), _) => name.clone(),
             (None, 0) => "redis".to_owned(),
@@ -437,7 +437,7 @@ impl NodeConfig {
     }
 
     fn check_redis(&self, problems: &mut Vec<String>) {
-        let names = self.redis_databases();
+        let names = self.redis_database_buckets();
         if names.len() < self.redis_buckets.len() {
             problems.push(format!(
                 "redis_buckets has more than {REDIS_DATABASES} names"
@@ -485,7 +485,7 @@ impl NodeConfig {
             }
         }
         match (self.durability, self.sync_interval) {
-            (DurabilityMode::Interval, None | Some(TimeSetting(Duration::ZERO))) => {
+            (DurabilityMode::Interval, None | Some(DurationSetting(Duration::ZERO))) => {
                 problems.push("durability = \"interval\" needs sync_interval above 0".to_owned());
             }
             (DurabilityMode::Sync, Some(_)) => {
@@ -507,7 +507,7 @@ impl NodeConfig {
             problems.push(format!(
                 "tombstone_age = \"{age}\" is less than {}, the window in which retries are \
                  deduplicated",
-                TimeSetting(least)
+                DurationSetting(least)
             ));
         }
         if !(1..=Placement::REPLICAS_MAX).contains(&self.cluster.replicas_max) {
@@ -645,7 +645,7 @@ impl NodeConfig {
     #[must_use]
     pub fn store_durability(&self) -> Durability {
         match (self.durability, self.sync_interval) {
-            (DurabilityMode::Interval, Some(TimeSetting(time))) => Durability::Interval {
+            (DurabilityMode::Interval, Some(DurationSetting(time))) => Durability::Interval {
                 ms: u64::try_from(time.as_millis()).unwrap_or(u64::MAX),
             },
             (DurabilityMode::Sync | DurabilityMode::Interval, _) => Durability::Sync,
@@ -784,7 +784,10 @@ mod tests {
             redis_buckets: vec![name.to_owned()],
             ..config()
         };
-        assert_eq!(with("carts").redis_databases()[..2], ["carts", "redis-1"]);
+        assert_eq!(
+            with("carts").redis_database_buckets()[..2],
+            ["carts", "redis-1"]
+        );
         with("carts").validate().unwrap();
         with("redis-1").validate().unwrap_err();
         with("no name").validate().unwrap_err();

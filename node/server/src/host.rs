@@ -62,10 +62,10 @@ use tokio_util::sync::CancellationToken;
 
 use self::pending_requests::{OpenRequest, OpenRequests, ResponseRecipient};
 use crate::{
-    access::{Connections, bearer_token::TokenVerifier},
+    access::{ConnectionRegistry, bearer_token::TokenVerifier},
     config::error::ServeError,
     disk::{
-        corruption_evidence::{CorruptionEvidence, add_corrupt_records},
+        corruption_evidence::{CorruptionEvidence, add_to_corrupt_record_count},
         reader_threads::{ReadResult, Readers},
         store_thread::StoreHandle,
         watchdog::Watchdog,
@@ -76,8 +76,8 @@ use crate::{
     },
     observe::{
         event_log::report_event,
-        metrics::{Metrics, buckets::BucketLabels},
-        recent_events::{NameResolver, RecentEvents},
+        metrics::{Metrics, buckets::SeriesByBucket},
+        recent_events::{IdToNameLookup, RecentEvents},
         traces::Tracer,
     },
     os::{clock::Clock, postponable_timer::reschedule},
@@ -116,14 +116,14 @@ pub(super) struct Host {
     /// `None` unless an OpenTelemetry collector is configured.
     pub(super) tracer: Option<Tracer>,
     pub(super) clients: ConnectedClients,
-    pub(super) connections: Arc<Connections>,
+    pub(super) connections: Arc<ConnectionRegistry>,
     pub(super) cluster: u128,
     pub(super) name: String,
     pub(super) site: String,
-    disk: DiskMonitor,
-    dialler: PeerDialler,
+    disk: DiskCheckInputs,
+    dialler: PeerLinkFactory,
     broadcast_handler: redis_broadcast::BroadcastHandler,
-    op_ids: op_ids::OpIdPool,
+    op_ids: op_ids::WriterIdPool,
     pub(super) process: split_brain::ProcessIdentity,
     /// Cancelled when the node has to stop, for example because its store failed.
     pub(super) failed: CancellationToken,
@@ -142,14 +142,14 @@ struct HostState {
     /// True if the new ring must be pushed to clients after the lock is released.
     ring_changed: bool,
     /// The state of the disk at the last check.
-    disk: DiskState,
+    disk: DiskCheckResult,
     /// The total time that the node's state machine has spent processing inputs.
     busy_time: Duration,
     open_requests: OpenRequests,
     /// Whether the node was ready after the last batch.
     was_ready: bool,
     quotas: user_quotas::RequestQuotas,
-    bucket_labels: BucketLabels,
+    bucket_labels: SeriesByBucket,
     /// The instant at which the timer task will next wake up.
     timer_deadline: Option<Instant>,
     failure: Option<ServeError>,
@@ -171,26 +171,26 @@ pub(super) struct HostDependencies {
     pub(super) tokens: TokenVerifier,
     pub(super) store: StoreHandle,
     pub(super) readers: Readers,
-    pub(super) dialler: PeerDialler,
+    pub(super) dialler: PeerLinkFactory,
     pub(super) clock: Clock,
     pub(super) metrics: Metrics,
     pub(super) buffers: BufferPools,
-    pub(super) connections: Arc<Connections>,
+    pub(super) connections: Arc<ConnectionRegistry>,
     pub(super) cluster: u128,
     pub(super) name: String,
     pub(super) site: String,
-    pub(super) disk: DiskMonitor,
+    pub(super) disk: DiskCheckInputs,
 }
 
 /// The credentials and hello with which this node opens links (outgoing connections) to peers.
-pub(super) struct PeerDialler {
+pub(super) struct PeerLinkFactory {
     pub(super) credentials: Mutex<Arc<Credentials>>,
     pub(super) hello: Hello,
     /// Passes each new outgoing peer connection to the task that keeps them connected.
     pub(super) links: mpsc::UnboundedSender<Arc<Link>>,
 }
 
-impl PeerDialler {
+impl PeerLinkFactory {
     fn credentials(&self) -> Arc<Credentials> {
         let credentials = self.credentials.lock();
         credentials.expect("a panic ends the process").clone()
@@ -214,7 +214,7 @@ impl PeerDialler {
 }
 
 /// The data directory, its minimum free space in bytes, and the watchdogs that detect a hung disk.
-pub(super) struct DiskMonitor {
+pub(super) struct DiskCheckInputs {
     pub(super) dir: PathBuf,
     pub(super) free_min: u64,
     /// Wakes the health monitor after each check of the disk.
@@ -226,7 +226,7 @@ pub(super) struct DiskMonitor {
 
 /// The result of the periodic disk check: used space, free space and compaction progress.
 #[derive(Clone, Debug, Default)]
-pub(super) struct DiskState {
+pub(super) struct DiskCheckResult {
     used_bytes: u64,
     /// Free bytes on the disk; `None` if the system does not report them.
     free_bytes: Option<u64>,
@@ -251,7 +251,7 @@ impl Host {
             tokens: ArcSwap::from_pointee(parts.tokens),
             revoked_tokens: ArcSwap::default(),
             access_changed: watch::Sender::default(),
-            op_ids: op_ids::OpIdPool::default(),
+            op_ids: op_ids::WriterIdPool::default(),
             inner: Mutex::new(HostState {
                 node: parts.node,
                 store: parts.store,
@@ -260,12 +260,12 @@ impl Host {
                 reads_in_flight: 0,
                 outgoing: Vec::new(),
                 ring_changed: false,
-                disk: DiskState::default(),
+                disk: DiskCheckResult::default(),
                 busy_time: Duration::ZERO,
                 open_requests: OpenRequests::default(),
                 was_ready: false,
                 quotas: user_quotas::RequestQuotas::new(&parts.buffers.budget.core_limits()),
-                bucket_labels: BucketLabels::new(parts.metrics.buckets.clone()),
+                bucket_labels: SeriesByBucket::new(parts.metrics.buckets.clone()),
                 timer_deadline: None,
                 failure: None,
             }),
@@ -305,7 +305,7 @@ impl Host {
         self.refresh_access_table(&mut inner, now);
         let epoch = inner.node.view().config().epoch.get();
         self.epoch.store(epoch, Ordering::Release);
-        self.process_outputs(&mut inner);
+        self.process_node_outputs(&mut inner);
         let is_ready = inner.node.view().is_ready();
         if mem::replace(&mut inner.was_ready, is_ready) != is_ready {
             self.service_changed.notify_one();
@@ -348,7 +348,7 @@ impl Host {
         let op = request.op;
         let took = now.since(request.started);
         if let Some(scope) = &request.scope {
-            scope.filter_response(&self.access_table(), &mut response);
+            scope.remove_forbidden_parts(&self.access_table(), &mut response);
         }
         if let Some(entry) = request.audit {
             entry.log_response(&response);
@@ -370,11 +370,11 @@ impl Host {
             ResponseRecipient::Cancelled => self.metrics.count_cancelled(op, took),
             ResponseRecipient::SendQueue { batch, frame } => {
                 batch.fit_response_to_memory(&mut response, &self.metrics);
-                self.metrics.count_served(op, &response, took);
+                self.metrics.count_served_request(op, &response, took);
                 send_response(&batch.send_queue, frame, &response);
             }
             ResponseRecipient::Task(task) => {
-                self.metrics.count_served(op, &response, took);
+                self.metrics.count_served_request(op, &response, took);
                 // Ignore a send error: the requesting task has stopped waiting.
                 drop(task.send(response));
             }
@@ -401,7 +401,7 @@ impl Host {
             let submit = |request| self.submit_request(request, from);
             return self
                 .buffers
-                .read_with_reservation(&from.name, request, expected, &self.metrics, submit)
+                .read_with_reserved_memory(&from.name, request, expected, &self.metrics, submit)
                 .await;
         }
         self.submit_request(request, from).await
@@ -429,7 +429,7 @@ impl Host {
 
     /// Drains the outputs of the node's state machine. Called after each single input, while that
     /// input's data is still in the CPU cache.
-    fn process_outputs(&self, inner: &mut HostState) {
+    fn process_node_outputs(&self, inner: &mut HostState) {
         while let Some(timeline) = inner.node.poll_trace() {
             let nodes = timeline.calls.iter().map(|call| call.node);
             let names = nodes
@@ -490,7 +490,7 @@ impl Host {
                     {
                         tracing::warn!("{short}");
                     }
-                    let names = NameResolver {
+                    let names = IdToNameLookup {
                         node: &name,
                         bucket: &|bucket| inner.node.view().bucket_name(bucket),
                     };
@@ -558,7 +558,7 @@ impl Host {
     }
 
     /// Runs the timer task: wakes the node's state machine whenever its next timeout is due.
-    pub(super) async fn run_timer(&self, stop: CancellationToken) {
+    pub(super) async fn run_node_timer(&self, stop: CancellationToken) {
         let sleep = sleep_until(tokio::time::Instant::now());
         tokio::pin!(sleep);
         loop {
@@ -653,7 +653,7 @@ impl Host {
     }
 
     /// Starts a compaction if one is due, and returns the state of the disk. Blocks while the disk hangs.
-    pub(super) fn poll_disk_and_compact(&self) -> DiskState {
+    pub(super) fn poll_disk_and_compact(&self) -> DiskCheckResult {
         let inner = self.lock_state();
         let store = inner.store.reader().clone();
         let compaction = inner.node.due_compaction_request();
@@ -677,12 +677,12 @@ impl Host {
         let mut saved_corrupt_count = self.lock_state().disk.saved_corrupt_count;
         // If the disk is full, the next check tries again.
         if saved_corrupt_count < found
-            && add_corrupt_records(&self.disk.dir, found - saved_corrupt_count).is_ok()
+            && add_to_corrupt_record_count(&self.disk.dir, found - saved_corrupt_count).is_ok()
         {
             saved_corrupt_count = found;
         }
-        DiskState {
-            evidence: CorruptionEvidence::read(&self.disk.dir),
+        DiskCheckResult {
+            evidence: CorruptionEvidence::from_data_dir(&self.disk.dir),
             saved_corrupt_count,
             compaction_bytes: store.compaction_headroom(),
             used_bytes: store.disk_bytes(),
@@ -694,7 +694,7 @@ impl Host {
 
     /// Informs the node of what it cannot observe itself: bytes on disk, free space, failed
     /// connections, and the expiry of certificates.
-    pub(super) fn set_host_status(&self, disk: DiskState) {
+    pub(super) fn set_host_status(&self, disk: DiskCheckResult) {
         let in_use = self.credentials_in_use();
         let free = disk.free_bytes;
         let low = free.is_some_and(|free| free < self.disk.free_min);
@@ -762,8 +762,8 @@ impl Host {
 
     /// Begins a graceful stop: health checks report "not ready" from now on. Returns the instant from
     /// which the node rejects new requests.
-    pub(super) fn begin_stop(&self) -> tokio::time::Instant {
-        self.close_inbox();
+    pub(super) fn begin_graceful_stop(&self) -> tokio::time::Instant {
+        self.drain_and_bypass_inbox();
         let rejects_at = self.drive_node(|inner, now| inner.node.shut_down(now));
         self.clock.to_tokio_instant(rejects_at)
     }
@@ -783,7 +783,7 @@ impl Host {
     }
 
     /// Ends the threads that read the store. Never returns if a read hangs.
-    pub(super) async fn close_readers(&self) {
+    pub(super) async fn stop_reader_threads(&self) {
         self.readers.close().await;
     }
 }

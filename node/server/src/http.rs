@@ -97,15 +97,17 @@ fn router(web: Arc<HttpFrontend>) -> Router {
         .route("/openapi.json", get(openapi::serve_document))
         .route_layer(middleware::map_request(reject_unused_input::reject_params))
         .route("/health/ready", get(health_ready))
-        .route_layer(middleware::map_request(reject_unused_input::reject_body));
+        .route_layer(middleware::map_request(
+            reject_unused_input::reject_get_or_delete_body,
+        ));
     dashboard::routes(Router::new())
-        .route("/v1/status", get(cluster::status))
+        .route("/v1/status", get(cluster::get_cluster_status))
         .route("/v1/nodes", get(cluster::get_node_addresses))
-        .route("/v1/ring", get(cluster::ring))
+        .route("/v1/ring", get(cluster::get_ring))
         .route("/v1/plan", get(cluster::get_ring_plan))
         .route("/v1/transfers", get(cluster::get_ring_transfers))
-        .route("/v1/repair", get(cluster::repair_status))
-        .route("/v1/buckets", get(cluster::buckets))
+        .route("/v1/repair", get(cluster::get_repair_status))
+        .route("/v1/buckets", get(cluster::get_bucket_list))
         .route(
             "/v1/buckets/{bucket}",
             get(buckets::get_bucket)
@@ -119,7 +121,10 @@ fn router(web: Arc<HttpFrontend>) -> Router {
                 .delete(buckets::remove_index)
                 .fallback(|| async { method_not_allowed("PUT, DELETE") }),
         )
-        .route("/v1/buckets/{bucket}/size", get(bucket_size::measure))
+        .route(
+            "/v1/buckets/{bucket}/size",
+            get(bucket_size::get_bucket_size),
+        )
         .route("/v1/load", get(cluster_load::get_recent_load))
         .route("/v1/top", get(cluster::get_top_activity))
         .route("/v1/events", get(event_stream::get_recent_events))
@@ -133,10 +138,15 @@ fn router(web: Arc<HttpFrontend>) -> Router {
         .route("/feed/{*path}", get(change_feed::handle_feed_request))
         .route("/v1/slow", get(cluster::get_slow_requests))
         .route("/v1/explain/{*path}", get(cluster::explain_key_replicas))
-        .route_layer(middleware::map_request(reject_unused_input::reject_body))
+        .route_layer(middleware::map_request(
+            reject_unused_input::reject_get_or_delete_body,
+        ))
         .fallback(not_found)
         .layer(DefaultBodyLimit::disable())
-        .layer(middleware::from_fn_with_state(web.clone(), check_request))
+        .layer(middleware::from_fn_with_state(
+            web.clone(),
+            check_request_middleware,
+        ))
         .merge(open)
         .method_not_allowed_fallback(wrong_method)
         .layer(middleware::from_fn_with_state(
@@ -148,7 +158,7 @@ fn router(web: Arc<HttpFrontend>) -> Router {
 
 /// Handles every HTTP method on a key or a bucket under `/kv`.
 async fn handle_kv(State(web): HttpState, request: Request) -> Result<Response, HttpError> {
-    let principal = web.principal(request.headers())?;
+    let principal = web.principal_from_token(request.headers())?;
     let target = KeyPath::from_uri(request.uri(), "/kv/")?;
     if !request.method().is_safe() {
         web.require_permission(&principal, AccessRight::write(&target.bucket))?;
@@ -246,7 +256,7 @@ fn method_not_allowed(allowed: &str) -> HttpError {
 }
 
 /// Checks every request except those for health and metrics.
-async fn check_request(
+async fn check_request_middleware(
     State(web): HttpState,
     Extension(handle): Extension<Arc<ConnectionHandle>>,
     Extension(transport): Extension<TransportSecurity>,

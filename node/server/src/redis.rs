@@ -92,8 +92,15 @@ pub(super) async fn serve(frontend: Arc<RedisFrontend>, listener: TcpListener) {
         .tasks
         .spawn(frontend.stop.clone().run_until_cancelled_owned(watch));
     let mut listener = Some(listener);
-    while let Some((stream, address)) = frontend.readiness.accept(&mut listener).await {
-        let handle = frontend.host.connections.admit(Port::Redis, address);
+    while let Some((stream, address)) = frontend
+        .readiness
+        .accept_unless_drained(&mut listener)
+        .await
+    {
+        let handle = frontend
+            .host
+            .connections
+            .register_connection(Port::Redis, address);
         frontend.stats.count_connection();
         let shared = frontend.clone();
         frontend

@@ -21,7 +21,7 @@ use serde_json::{Value, value::RawValue};
 /// # Panics
 ///
 /// If the view holds a map whose keys are not text.
-pub fn json(view: impl Serialize) -> Value {
+pub fn to_json_value(view: impl Serialize) -> Value {
     serde_json::to_value(view).expect("names of fields are text")
 }
 

@@ -95,7 +95,7 @@ impl HttpNode {
                 scoped: false,
                 expires: None,
             };
-            cluster.token_key().sign(&claims).unwrap().text
+            cluster.token_key().issue_token(&claims).unwrap().text
         };
         let node = Self {
             _running: cluster.start(0),

@@ -33,9 +33,9 @@ use crate::{
     },
     options::DirFaults,
     oracle::{
-        CheckResult, departed_nodes, exempt_if, node_rebuilds,
-        observe::node_inputs_and_outputs::Observer, ownership_handoff, paxos_votes::VoteOracle,
-        replica_acks, stale_merges_after_gc,
+        CheckResult, departed_nodes, exempt_if, observe::node_inputs_and_outputs::Observer,
+        ownership_handoff, paxos_votes::VoteOracle, rebuild_completeness, replica_acks,
+        stale_merges_after_gc,
     },
     world::{World, rng::nanos},
 };
@@ -700,11 +700,11 @@ impl World {
         let is_exempt = || {
             exempt_if(
                 again,
-                node_rebuilds::GUARANTEE,
+                rebuild_completeness::GUARANTEE,
                 "the directory was lost again",
             ) || exempt_if(
                 lost.ring_hash != before.ring.hash(),
-                node_rebuilds::GUARANTEE,
+                rebuild_completeness::GUARANTEE,
                 "the ring has changed since the loss",
             )
         };
@@ -737,7 +737,7 @@ impl World {
             {
                 let name = &self.processes[node].name;
                 let other = &self.processes[*other].name;
-                return Err(node_rebuilds::rebuilt_node_lacks_write(
+                return Err(rebuild_completeness::rebuilt_node_lacks_write(
                     name, op.key, index, other, self.now,
                 ));
             }

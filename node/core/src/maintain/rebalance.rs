@@ -84,7 +84,7 @@ impl Rebalancer {
         before: &ClusterConfig,
     ) {
         let me = cx.cluster.me;
-        self.transfers.reset_for_new_epoch(operations);
+        self.transfers.cancel_running_transfers(operations);
         self.transfers.plan_ring_change(cx, operations);
         if !before.is_suspended_for_rebuild(me) {
             // Only transfers after this node's suspension count: earlier writes may rely on its lost copies.

@@ -199,7 +199,7 @@ impl DerivedTables<'_> {
 
     /// Runs the maintenance that is due.
     pub(crate) fn on_timeout(self, cx: &mut Cx<'_>) {
-        self.resume_maintenance(cx, MaintenanceTrigger::Due, MaintenanceWaitReason::Time);
+        self.step_tables_waiting_for(cx, MaintenanceTrigger::Due, MaintenanceWaitReason::Time);
     }
 
     /// Passes a page to the table that has requested it.
@@ -210,7 +210,7 @@ impl DerivedTables<'_> {
         page: ScanResult<'_>,
         more: bool,
     ) {
-        self.resume_maintenance(
+        self.step_tables_waiting_for(
             cx,
             MaintenanceTrigger::Scanned { page, more },
             MaintenanceWaitReason::Scan(io_id),
@@ -219,7 +219,7 @@ impl DerivedTables<'_> {
 
     /// Tells a table that the store has applied its batch.
     pub(crate) fn on_batch_written(self, cx: &mut Cx<'_>, io_id: IoId) {
-        self.resume_maintenance(
+        self.step_tables_waiting_for(
             cx,
             MaintenanceTrigger::Written,
             MaintenanceWaitReason::Write(io_id),
@@ -228,7 +228,7 @@ impl DerivedTables<'_> {
 
     /// Notifies a table that its batch was rejected because the disk is full.
     pub(crate) fn on_batch_disk_full(self, cx: &mut Cx<'_>, io_id: IoId) {
-        self.resume_maintenance(
+        self.step_tables_waiting_for(
             cx,
             MaintenanceTrigger::Rejected,
             MaintenanceWaitReason::Write(io_id),
@@ -236,7 +236,7 @@ impl DerivedTables<'_> {
     }
 
     /// Runs the next step of each table that has waited for `arrived`.
-    fn resume_maintenance(
+    fn step_tables_waiting_for(
         self,
         cx: &mut Cx<'_>,
         trigger: MaintenanceTrigger<'_>,

@@ -80,7 +80,7 @@ pub(crate) const fn classify_urgency(cx: &Cx<'_>, request: &Request) -> RequestU
 pub(crate) fn overload_error(limit: Limit, request: &Request) -> ErrorBody {
     let (_, outcome) = size_and_error_suffix(request);
     let message = format!("limit {limit} is reached on this node");
-    ErrorBody::overloaded(limit, message).with_outcome(outcome)
+    ErrorBody::overloaded(limit, message).with_outcome_text(outcome)
 }
 
 /// Returns the bytes that a request counts against the memory limit, and the suffix of its error message in

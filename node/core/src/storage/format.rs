@@ -79,7 +79,7 @@ const RECENT_OP_BYTES_MIN: usize = OpHash::BYTES + 4 + 1;
 const RECENT_OP_BYTES_TYPICAL: usize = OpHash::BYTES + 4 + 2;
 /// A delta is sent only if it saves this many bytes, and a fifth of the record. Otherwise the second
 /// encoding, and the risk of a missing base, cost more than it gains.
-const DELTA_SAVINGS_MIN: usize = 128;
+const SENT_DELTA_SAVINGS_MIN: usize = 128;
 
 /// The record of a key on a replica.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -150,7 +150,7 @@ pub fn encode_delta(key: &RecordKey, delta: Delta, record_bytes: usize) -> Optio
     let Delta { base, partial } = delta;
     let bytes = estimated_size(&partial) + codec::estimated_vector_size(&base);
     let is_worth =
-        !base.is_empty() && bytes + DELTA_SAVINGS_MIN.max(record_bytes / 5) <= record_bytes;
+        !base.is_empty() && bytes + SENT_DELTA_SAVINGS_MIN.max(record_bytes / 5) <= record_bytes;
     is_worth.then(|| encode_record_or_delta(key, &Record::from_version_set(partial), &base).bytes)
 }
 

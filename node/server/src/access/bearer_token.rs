@@ -54,7 +54,7 @@ pub struct Claims<'a> {
 }
 
 /// A new token.
-pub struct Token {
+pub struct IssuedToken {
     /// The secret that clients send to authenticate.
     pub text: String,
     /// The token's id in logs and revocations.
@@ -96,7 +96,7 @@ impl SigningKey {
     }
 
     /// Issues a token with a random id. Fails if the system's random number generator does.
-    pub fn sign(&self, claims: &Claims<'_>) -> io::Result<Token> {
+    pub fn issue_token(&self, claims: &Claims<'_>) -> io::Result<IssuedToken> {
         let id: [u8; 8] = random().map_err(io::Error::other)?;
         let mut bytes = vec![claims.role as u8, u8::from(claims.scoped)];
         bytes.extend(id);
@@ -104,20 +104,20 @@ impl SigningKey {
         bytes.extend(claims.name.as_bytes());
         let signature = self.key_pair.sign(&bytes);
         bytes.extend(signature.as_ref());
-        Ok(Token {
-            text: encode(&self.public_key(), &bytes),
+        Ok(IssuedToken {
+            text: encode_token_text(&self.public_key(), &bytes),
             id: CredentialId::Token(u64::from_le_bytes(id)),
         })
     }
 }
 
-fn encode(key: &[u8; 32], signed: &[u8]) -> String {
-    let tagged = [signed, &compute_tag(key, signed).to_le_bytes()].concat();
+fn encode_token_text(key: &[u8; 32], signed: &[u8]) -> String {
+    let tagged = [signed, &keyed_hash_of_token(key, signed).to_le_bytes()].concat();
     format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(tagged))
 }
 
 /// Computes a token's tag. It is a single integer, so that comparing it takes constant time.
-fn compute_tag(key: &[u8; 32], signed: &[u8]) -> u64 {
+fn keyed_hash_of_token(key: &[u8; 32], signed: &[u8]) -> u64 {
     let hash = blake3::keyed_hash(key, signed);
     u64::from_le_bytes(std::array::from_fn(|at| hash.as_bytes()[at]))
 }
@@ -139,7 +139,7 @@ impl TokenVerifier {
         }
     }
 
-    pub(crate) fn trusts(&self, key: &[u8; 32]) -> bool {
+    pub(crate) fn trusts_public_key(&self, key: &[u8; 32]) -> bool {
         self.keys.contains(key)
     }
 
@@ -164,7 +164,7 @@ impl TokenVerifier {
         let key = self
             .keys
             .iter()
-            .find(|key| compute_tag(key, signed) == u64::from_le_bytes(*given))?;
+            .find(|key| keyed_hash_of_token(key, signed) == u64::from_le_bytes(*given))?;
         let (claims, signature) = signed.split_last_chunk::<SIGNATURE_BYTES>()?;
         let public = UnparsedPublicKey::new(&ED25519, key);
         public.verify(claims, signature).ok()?;
@@ -210,8 +210,8 @@ mod tests {
             name: &name,
             ..SHOP_CLAIMS
         };
-        let token = key.sign(&claims).unwrap();
-        assert_ne!(token.id, key.sign(&claims).unwrap().id);
+        let token = key.issue_token(&claims).unwrap();
+        assert_ne!(token.id, key.issue_token(&claims).unwrap().id);
         let user = verifier.verified_user(&token.text).unwrap();
         let credential = token.id;
         assert_eq!(
@@ -234,22 +234,26 @@ mod tests {
     #[test]
     fn token_cannot_be_forged_with_public_key() {
         let (key, verifier) = keys(7);
-        let token = key.sign(&SHOP_CLAIMS).unwrap().text;
+        let token = key.issue_token(&SHOP_CLAIMS).unwrap().text;
         let mut signed = URL_SAFE_NO_PAD.decode(&token[PREFIX.len()..]).unwrap();
         signed.truncate(signed.len() - size_of::<u64>());
         assert!(
             verifier
-                .verified_user(&encode(&key.public_key(), &signed))
+                .verified_user(&encode_token_text(&key.public_key(), &signed))
                 .is_some()
         );
-        assert!(verifier.verified_user(&encode(&[0; 32], &signed)).is_none());
+        assert!(
+            verifier
+                .verified_user(&encode_token_text(&[0; 32], &signed))
+                .is_none()
+        );
         for at in 0..signed.len() {
             let mut changed = signed.clone();
             changed[at] ^= 1;
             for forged in [&changed[..], &signed[..at]] {
                 assert!(
                     verifier
-                        .verified_user(&encode(&key.public_key(), forged))
+                        .verified_user(&encode_token_text(&key.public_key(), forged))
                         .is_none(),
                     "byte {at}"
                 );

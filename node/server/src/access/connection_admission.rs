@@ -26,7 +26,7 @@ use super::connection_limits::{ConnectionLimits, Port};
 /// An unauthenticated connection is asked to close after this time.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// A connection that is still open this long after `LOGIN_TIMEOUT` is aborted.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+const ABORT_AFTER_CLOSE_REQUEST: Duration = Duration::from_secs(2);
 /// How many times a busy node may pause a login timer: once for the handshake, once for the first request.
 const LOGIN_TIMER_PAUSES_MAX: u8 = 2;
 /// An address with up to this many unauthenticated connections is not suspected of a flood.
@@ -41,7 +41,7 @@ const SHORT_EVICTION_GRACE: Duration = Duration::from_millis(100);
 /// would only reconnect.
 const EVICTABLE_IDLE_TIME: Duration = Duration::from_secs(1);
 /// This many idle connections, unauthenticated ones, and waiters are admitted even while memory is short.
-const LOW_MEMORY_CONNECTIONS: usize = 1_024;
+const LOW_MEMORY_CONNECTIONS_MAX: usize = 1_024;
 
 /// A port has no slot for another connection of this user.
 #[derive(Debug, thiserror::Error)]
@@ -95,7 +95,7 @@ struct EvictionRank {
 
 /// Connections grouped by source address or by user, each group in eviction order.
 #[derive(Debug)]
-struct ConnectionGroups<K> {
+struct ConnectionsByAccount<K> {
     ranks: BTreeMap<K, BTreeSet<EvictionRank>>,
     total: usize,
     idle: usize,
@@ -104,13 +104,13 @@ struct ConnectionGroups<K> {
 #[derive(Debug, Default)]
 struct PortConnections {
     open_count: usize,
-    addresses: ConnectionGroups<IpAddr>,
-    users: ConnectionGroups<Arc<str>>,
+    addresses: ConnectionsByAccount<IpAddr>,
+    users: ConnectionsByAccount<Arc<str>>,
 }
 
 /// Admission control for the connections of all ports.
 #[derive(Debug)]
-pub(super) struct Admission {
+pub(super) struct AdmissionControl {
     limits: ConnectionLimits,
     last_id: u64,
     admitted: FxHashMap<ConnectionId, AdmittedConnection>,
@@ -119,7 +119,7 @@ pub(super) struct Admission {
     pub(super) is_short_of_memory: bool,
 }
 
-impl Admission {
+impl AdmissionControl {
     pub(super) fn new(limits: ConnectionLimits) -> Self {
         Self {
             limits,
@@ -142,8 +142,8 @@ impl Admission {
         self.port_connections(port).addresses.total
     }
 
-    pub(super) const fn lacks_memory(&self, present: usize) -> bool {
-        present >= LOW_MEMORY_CONNECTIONS && self.is_short_of_memory
+    pub(super) const fn lacks_memory_for_more(&self, present: usize) -> bool {
+        present >= LOW_MEMORY_CONNECTIONS_MAX && self.is_short_of_memory
     }
 
     /// Returns the user against whose quota the connection counts.
@@ -188,7 +188,7 @@ impl Admission {
             .port_connections(Port::Quic)
             .addresses
             .ranks
-            .get(&network_prefix(address))
+            .get(&address_for_quota(address))
             .map_or(0, BTreeSet::len);
         let replaces =
             own < count.min(UNAUTHENTICATED_PER_ADDRESS) || oldest.since + EVICTION_GRACE <= now;
@@ -204,26 +204,26 @@ impl Admission {
         let sockets = self.port_connections(Port::Http).open_count
             + self.port_connections(Port::Redis).open_count;
         if self.port_connections(port).open_count >= self.limits.max_for_port(port) + spare
-            || self.lacks_memory(self.unauthenticated_count(port))
+            || self.lacks_memory_for_more(self.unauthenticated_count(port))
         {
             port.as_slice()
         } else if port != Port::Quic && sockets >= self.limits.sockets + 2 * spare {
-            Port::TCP
+            Port::TCP_PORTS
         } else {
             &[]
         }
     }
 
     /// Returns the ports that compete with `port` for user slots, or an empty slice if a slot is free.
-    fn ports_out_of_slots(&self, port: Port) -> &'static [Port] {
+    fn ports_out_of_user_slots(&self, port: Port) -> &'static [Port] {
         let users = &self.port_connections(port).users;
         let sockets = self.authenticated_count(Port::Http) + self.authenticated_count(Port::Redis);
         if users.total >= self.limits.max_for_port(port)
-            || (port == Port::Http && self.lacks_memory(users.idle))
+            || (port == Port::Http && self.lacks_memory_for_more(users.idle))
         {
             port.as_slice()
         } else if port != Port::Quic && sockets >= self.limits.sockets {
-            Port::TCP
+            Port::TCP_PORTS
         } else {
             &[]
         }
@@ -234,7 +234,7 @@ impl Admission {
     fn account_with_most_connections<K: Ord>(
         &self,
         ports: &[Port],
-        accounts: impl Fn(&PortConnections) -> &ConnectionGroups<K>,
+        accounts: impl Fn(&PortConnections) -> &ConnectionsByAccount<K>,
     ) -> Option<(usize, EvictionRank)> {
         let all = ports
             .iter()
@@ -258,7 +258,7 @@ impl Admission {
         };
         let admitted = AdmittedConnection {
             port,
-            network: network_prefix(address),
+            network: address_for_quota(address),
             account: QuotaAccount::Address,
             busy_count: 0,
             since: now,
@@ -300,7 +300,7 @@ impl Admission {
     }
 
     fn make_room_for_user(&mut self, port: Port, user: &str, now: Instant) -> Result<(), PortFull> {
-        let full = self.ports_out_of_slots(port);
+        let full = self.ports_out_of_user_slots(port);
         let Some((most, first)) = self.account_with_most_connections(full, |port| &port.users)
         else {
             return Ok(());
@@ -397,7 +397,9 @@ impl Admission {
                 continue;
             };
             // Never abort in the first pass: after a process stall, a login may still be waiting to be read.
-            if signals.closing.is_cancelled() && rank.since + LOGIN_TIMEOUT + CLOSE_TIMEOUT <= now {
+            if signals.closing.is_cancelled()
+                && rank.since + LOGIN_TIMEOUT + ABORT_AFTER_CLOSE_REQUEST <= now
+            {
                 signals.aborted.cancel();
             }
             signals.closing.cancel();
@@ -468,7 +470,7 @@ impl PortConnections {
     }
 }
 
-impl<K> Default for ConnectionGroups<K> {
+impl<K> Default for ConnectionsByAccount<K> {
     fn default() -> Self {
         Self {
             ranks: BTreeMap::new(),
@@ -478,7 +480,7 @@ impl<K> Default for ConnectionGroups<K> {
     }
 }
 
-impl<K: Ord> ConnectionGroups<K> {
+impl<K: Ord> ConnectionsByAccount<K> {
     fn insert(&mut self, key: K, rank: EvictionRank) {
         self.ranks.entry(key).or_default().insert(rank);
         self.total += 1;
@@ -508,7 +510,7 @@ impl<K: Ord> ConnectionGroups<K> {
 
 /// Returns the address used for quotas. For IPv6 this is the /64 prefix, within which a host can choose
 /// freely.
-const fn network_prefix(address: IpAddr) -> IpAddr {
+const fn address_for_quota(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => IpAddr::V6(Ipv6Addr::from_bits(address.to_bits() >> 64 << 64)),
         address @ IpAddr::V4(_) => address,
@@ -525,17 +527,17 @@ mod tests {
     const IPV4_CLIENT: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
     const IPV6_CLIENT: IpAddr = IpAddr::V6(Ipv6Addr::LOCALHOST);
 
-    fn with_file_limit(files: usize) -> (Admission, Instant) {
+    fn with_file_limit(files: usize) -> (AdmissionControl, Instant) {
         let budget = MemoryBudget::new(None, None).unwrap();
         (
-            Admission::new(ConnectionLimits::new(budget, files)),
+            AdmissionControl::new(ConnectionLimits::new(budget, files)),
             Instant::now(),
         )
     }
 
     /// Opens connections of a user until one is rejected.
     fn fill_port(
-        all: &mut Admission,
+        all: &mut AdmissionControl,
         port: Port,
         user: &str,
         now: Instant,
@@ -633,7 +635,7 @@ mod tests {
             unauthenticated_client.1.closing.is_cancelled()
                 && !unauthenticated_client.1.aborted.is_cancelled()
         );
-        all.expire_unauthenticated(now + LOGIN_TIMEOUT + CLOSE_TIMEOUT);
+        all.expire_unauthenticated(now + LOGIN_TIMEOUT + ABORT_AFTER_CLOSE_REQUEST);
         assert!(unauthenticated_client.1.aborted.is_cancelled());
         assert!(!user.1.closing.is_cancelled() && !member.1.closing.is_cancelled());
     }
@@ -658,7 +660,7 @@ mod tests {
         all.is_short_of_memory = true;
         for _ in 0..2 {
             let idle = fill_port(&mut all, Port::Http, "user", now);
-            assert_eq!(idle.len(), LOW_MEMORY_CONNECTIONS);
+            assert_eq!(idle.len(), LOW_MEMORY_CONNECTIONS_MAX);
             for (id, _) in idle {
                 all.adjust_busy_count(id, 1, now);
             }

@@ -7,7 +7,7 @@ use crate::memory::budget::MemoryBudget;
 /// File descriptors reserved for journals, compactions, listeners, certificates and `/proc`.
 const RESERVED_FILE_DESCRIPTORS: usize = 128;
 /// The maximum number of unauthenticated connections on a port whose user slots are all taken.
-const SPARE_SOCKETS_MAX: usize = 512;
+const EXTRA_UNAUTHENTICATED_MAX: usize = 512;
 
 /// A kind of port on which a node accepts connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,7 +20,7 @@ pub(crate) enum Port {
 
 impl Port {
     /// The ports that compete for file descriptors.
-    pub(super) const TCP: &[Self] = &[Self::Http, Self::Redis];
+    pub(super) const TCP_PORTS: &[Self] = &[Self::Http, Self::Redis];
 
     pub(super) const fn as_slice(self) -> &'static [Self] {
         match self {
@@ -48,7 +48,7 @@ impl ConnectionLimits {
     pub(crate) fn new(budget: MemoryBudget, files: usize) -> Self {
         let store_files = budget.store_options().open_files_max.min(files / 2);
         let left = files.saturating_sub(store_files + RESERVED_FILE_DESCRIPTORS);
-        let spare_sockets = (left / 16).min(SPARE_SOCKETS_MAX);
+        let spare_sockets = (left / 16).min(EXTRA_UNAUTHENTICATED_MAX);
         Self {
             budget,
             store_files,
@@ -71,12 +71,12 @@ impl ConnectionLimits {
     pub(super) const fn extra_unauthenticated_slots(self, port: Port) -> usize {
         match port {
             Port::Http | Port::Redis => self.spare_sockets,
-            Port::Quic => SPARE_SOCKETS_MAX,
+            Port::Quic => EXTRA_UNAUTHENTICATED_MAX,
         }
     }
 
     /// The limit on HTTP long polls and streams. It leaves some connections for the writes that wake them.
-    pub(crate) fn http_waiters_max(self) -> usize {
+    pub(crate) fn http_polls_and_streams_max(self) -> usize {
         self.max_for_port(Port::Http) - self.max_for_port(Port::Http) / 16
     }
 }
@@ -88,12 +88,12 @@ mod tests {
     #[test]
     fn minimum_memory_allows_10k_waiters_and_reserves_store_files() {
         let budget = MemoryBudget::new(None, None).unwrap();
-        assert!(ConnectionLimits::new(budget, 16_384).http_waiters_max() > 10_000);
+        assert!(ConnectionLimits::new(budget, 16_384).http_polls_and_streams_max() > 10_000);
         for files in [1_024, 4_096, 16_384, 1 << 20] {
             let limits = ConnectionLimits::new(budget, files);
             assert!(limits.store_files >= 512);
             assert!(limits.sockets + 2 * limits.spare_sockets + limits.store_files < files);
-            assert!(limits.http_waiters_max() < budget.core_limits().waiters_max / 3 * 2);
+            assert!(limits.http_polls_and_streams_max() < budget.core_limits().waiters_max / 3 * 2);
         }
     }
 }

@@ -19,17 +19,17 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    connection_admission::{Admission, ConnectionId, PortFull},
+    connection_admission::{AdmissionControl, ConnectionId, PortFull},
     connection_limits::{ConnectionLimits, Port},
     user::{AuthMethod, BadCredential, User},
 };
 
 /// How often a port that is out of sockets tries to evict a connection whose grace period has ended.
-const EVICT_EVERY: Duration = Duration::from_millis(10);
+const EVICTION_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
 /// All open connections.
 #[derive(Debug)]
-pub(crate) struct Connections {
+pub(crate) struct ConnectionRegistry {
     pub(crate) limits: ConnectionLimits,
     table: Mutex<ConnectionTable>,
     /// Wakes the acceptors when a connection has ended.
@@ -39,7 +39,7 @@ pub(crate) struct Connections {
 #[derive(Debug)]
 struct ConnectionTable {
     entries: FxHashMap<ConnectionId, ConnectionEntry>,
-    admission: Admission,
+    admission: AdmissionControl,
 }
 
 #[derive(Debug)]
@@ -56,7 +56,7 @@ struct ConnectionEntry {
 /// One connection in the registry. Dropping it removes the connection.
 #[derive(Debug)]
 pub(crate) struct ConnectionHandle {
-    registry: Arc<Connections>,
+    registry: Arc<ConnectionRegistry>,
     id: ConnectionId,
     /// Cancelled when the socket must be dropped immediately. That also cancels `closing`.
     pub(crate) aborted: CancellationToken,
@@ -66,15 +66,15 @@ pub(crate) struct ConnectionHandle {
 
 /// Marks a connection on which a request or a response is in progress.
 #[derive(Debug)]
-pub(crate) struct BusyGuard(Arc<ConnectionHandle>);
+pub(crate) struct BusyConnectionGuard(Arc<ConnectionHandle>);
 
-impl Connections {
+impl ConnectionRegistry {
     pub(crate) fn new(limits: ConnectionLimits) -> Arc<Self> {
         Arc::new(Self {
             limits,
             table: Mutex::new(ConnectionTable {
                 entries: FxHashMap::default(),
-                admission: Admission::new(limits),
+                admission: AdmissionControl::new(limits),
             }),
             connection_ended: Notify::new(),
         })
@@ -95,7 +95,7 @@ impl Connections {
     }
 
     /// The number of connections from other members. Looks at every connection.
-    pub(crate) fn peer_count(&self) -> usize {
+    pub(crate) fn peer_connection_count(&self) -> usize {
         let table = self.lock_table();
         let users = table
             .entries
@@ -150,8 +150,8 @@ impl Connections {
 
     /// True if memory is too short to add to the `present` number of idle HTTP connections, or of waiters.
     /// The two are counted separately, so that waiters cannot block the write that would wake them.
-    pub(crate) fn lacks_memory(&self, present: usize) -> bool {
-        self.lock_table().admission.lacks_memory(present)
+    pub(crate) fn lacks_memory_for_more(&self, present: usize) -> bool {
+        self.lock_table().admission.lacks_memory_for_more(present)
     }
 
     /// Records whether the process is close to the limit of the `memory` setting.
@@ -161,7 +161,7 @@ impl Connections {
 
     /// Waits until `port` has a free socket for one more connection. Meanwhile, new clients wait in the
     /// listener's backlog. Cancel-safe. Only one task per port may call this.
-    pub(crate) async fn wait_for_socket(&self, port: Port) {
+    pub(crate) async fn wait_for_free_socket(&self, port: Port) {
         loop {
             let ended = self.connection_ended.notified();
             if self
@@ -171,7 +171,7 @@ impl Connections {
             {
                 return;
             }
-            let _ = timeout(EVICT_EVERY, ended).await;
+            let _ = timeout(EVICTION_RETRY_INTERVAL, ended).await;
         }
     }
 
@@ -182,8 +182,8 @@ impl Connections {
             .make_room_for_handshake(address.ip(), Instant::now())
     }
 
-    /// Registers a new connection. Call `wait_for_socket` or `make_room_for_handshake` first.
-    pub(crate) fn admit(
+    /// Registers a new connection. Call `wait_for_free_socket` or `make_room_for_handshake` first.
+    pub(crate) fn register_connection(
         self: &Arc<Self>,
         port: Port,
         address: SocketAddr,
@@ -216,7 +216,10 @@ impl ConnectionHandle {
 
     /// Sets or replaces the connection's user, and returns the [`Self::access_ended`] token. Fails if the
     /// port is full and the user already has a fair share of it. Never fails for a cluster member.
-    pub(crate) fn authenticate(&self, user: Arc<User>) -> Result<CancellationToken, PortFull> {
+    pub(crate) fn set_authenticated_user(
+        &self,
+        user: Arc<User>,
+    ) -> Result<CancellationToken, PortFull> {
         let mut table = self.lock_table();
         if user.auth_method == AuthMethod::NodeCertificate {
             table.admission.exempt_from_limits(self.id);
@@ -264,11 +267,11 @@ impl ConnectionHandle {
     }
 
     /// Marks the connection as busy until the guard is dropped.
-    pub(crate) fn mark_busy(self: &Arc<Self>) -> BusyGuard {
+    pub(crate) fn mark_busy(self: &Arc<Self>) -> BusyConnectionGuard {
         self.lock_table()
             .admission
             .adjust_busy_count(self.id, 1, Instant::now());
-        BusyGuard(self.clone())
+        BusyConnectionGuard(self.clone())
     }
 
     pub(crate) fn is_busy(&self) -> bool {
@@ -276,7 +279,7 @@ impl ConnectionHandle {
     }
 }
 
-impl Drop for BusyGuard {
+impl Drop for BusyConnectionGuard {
     fn drop(&mut self) {
         self.0
             .lock_table()
@@ -296,7 +299,7 @@ impl Drop for ConnectionHandle {
 }
 
 #[cfg(test)]
-impl Connections {
+impl ConnectionRegistry {
     /// Returns a registry for the minimum memory budget and a limit of `files` open files.
     pub(crate) fn with_file_limit(files: usize) -> Arc<Self> {
         let budget = crate::memory::budget::MemoryBudget::new(None, None).unwrap();
@@ -304,6 +307,6 @@ impl Connections {
     }
 
     pub(crate) fn admit_from_loopback(self: &Arc<Self>, port: Port) -> Arc<ConnectionHandle> {
-        self.admit(port, ([127, 0, 0, 1], 1).into())
+        self.register_connection(port, ([127, 0, 0, 1], 1).into())
     }
 }

@@ -19,14 +19,14 @@ use super::membership_file::MembershipFile;
 use crate::{
     config::{MemberConfig, NodeConfig, error::ServeError},
     quic::join::Joiner,
-    simulated_network::partition::NetworkPartition,
+    simulated_network::partition::PartitionSimulator,
 };
 
 /// The key in [`Table::Meta`] under which the cluster's first ring is stored.
 const META_RING_KEY: &[u8] = b"ring";
 /// The key in the store's metadata under which the cluster's name is kept. The configuration may omit
 /// the name.
-const META_NAME_KEY: &[u8] = b"cluster-name";
+const META_CLUSTER_NAME_KEY: &[u8] = b"cluster-name";
 /// The key in [`Table::Meta`] under which the site of this node is stored.
 const META_SITE_KEY: &[u8] = b"site";
 
@@ -45,13 +45,13 @@ impl InitialClusterInfo {
             return Vec::new();
         }
         vec![
-            meta_write(META_RING_KEY, self.initial_ring.to_bytes().into()),
-            meta_write(META_NAME_KEY, self.cluster_name.clone().into()),
+            meta_table_write(META_RING_KEY, self.initial_ring.to_bytes().into()),
+            meta_table_write(META_CLUSTER_NAME_KEY, self.cluster_name.clone().into()),
         ]
     }
 }
 
-fn meta_write(key: &'static [u8], value: Bytes) -> Write {
+fn meta_table_write(key: &'static [u8], value: Bytes) -> Write {
     Write::Put {
         table: Table::Meta,
         key: Bytes::from_static(key),
@@ -67,7 +67,10 @@ pub(super) fn check_or_record_site(
     site: &str,
 ) -> Result<Option<Write>, ServeError> {
     match read_meta(config, engine, META_SITE_KEY)? {
-        None => Ok(Some(meta_write(META_SITE_KEY, site.to_owned().into()))),
+        None => Ok(Some(meta_table_write(
+            META_SITE_KEY,
+            site.to_owned().into(),
+        ))),
         Some(stored_site) if stored_site == site => Ok(None),
         Some(stored_site) => Err(ServeError::SiteMismatch {
             dir: config.data_dir.clone(),
@@ -113,12 +116,12 @@ pub(super) fn discover_cluster(
         return from_configured_members(config, engine, cluster);
     }
     if let Some(ring) = stored {
-        if ring.seed() != ring_seed(cluster) {
+        if ring.seed() != ring_seed_from_cluster_id(cluster) {
             // Only warn here: `data_dir_identity::identity_for_startup` rejects this data directory later,
             // before anything is written.
             tracing::warn!("the data directory belongs to another cluster");
         }
-        let name = read_meta(config, engine, META_NAME_KEY)?;
+        let name = read_meta(config, engine, META_CLUSTER_NAME_KEY)?;
         let name = name.map(|name| String::from_utf8_lossy(&name).into_owned());
         return Ok(InitialClusterInfo {
             initial_ring: ring,
@@ -198,7 +201,7 @@ pub(super) fn joiner_with_saved_members(
         credentials: joiner.credentials.clone(),
         me: joiner.me.clone(),
         seed_addresses,
-        partition: NetworkPartition::from_config(config),
+        partition: PartitionSimulator::from_config(config),
     }
 }
 
@@ -223,9 +226,9 @@ pub(super) fn adopt_join_response(
         is_stored: false,
     };
     let mut writes = bootstrap.unsaved_metadata_writes();
-    writes.push(meta_write(META_MEMBERS_KEY, join_response.members));
+    writes.push(meta_table_write(META_MEMBERS_KEY, join_response.members));
     if cluster_config.epoch != bootstrap.initial_ring.epoch() {
-        writes.push(meta_write(META_CONFIG_KEY, join_response.config));
+        writes.push(meta_table_write(META_CONFIG_KEY, join_response.config));
         writes.extend(store_data_dir_version(cluster_config.version));
     }
     engine
@@ -238,7 +241,7 @@ pub(super) fn adopt_join_response(
 }
 
 #[expect(clippy::cast_possible_truncation, reason = "the low half is the seed")]
-const fn ring_seed(cluster: u128) -> u32 {
+const fn ring_seed_from_cluster_id(cluster: u128) -> u32 {
     cluster as u32
 }
 
@@ -258,7 +261,7 @@ fn build_initial_ring(config: &NodeConfig, cluster: u128) -> Result<Ring, ServeE
     let ring = Ring::initial(
         members,
         partitions,
-        ring_seed(cluster),
+        ring_seed_from_cluster_id(cluster),
         config.cluster.replicas_max,
     );
     ring.map_err(|error| ServeError::invalid_config(&error))

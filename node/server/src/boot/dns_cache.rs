@@ -21,7 +21,7 @@ const SAVE_INTERVAL_MIN: Duration = Duration::from_millis(200);
 const RETRY_DELAY: Duration = Duration::from_mins(1);
 
 /// Passes the saved addresses to the resolver.
-pub(super) fn restore(data_dir: &Path) {
+pub(super) fn restore_saved_addresses(data_dir: &Path) {
     let text = fs::read_to_string(data_dir.join(CACHE_FILE)).unwrap_or_else(|error| {
         if error.kind() != io::ErrorKind::NotFound {
             tracing::warn!(%error, "cannot read {CACHE_FILE}: this node needs DNS to find its peers");

@@ -38,15 +38,15 @@ use crate::{
         files::{KeyFile, read_credentials, read_key_file, read_quic_endpoint_keys},
     },
     host::split_brain::ProcessIdentity,
-    memory::budget::{MemoryBudget, available_memory},
+    memory::budget::{MemoryBudget, machine_or_cgroup_memory},
     os::{clock::Clock, process_stats, random::random},
     quic::join::Joiner,
-    simulated_network::partition::NetworkPartition,
+    simulated_network::partition::PartitionSimulator,
 };
 
 /// The key-derivation label for the MAC key that authenticates causal contexts. It must be unique to
 /// this key.
-const CONTEXT_KEY_PURPOSE: &str = "quorate 2026 context mac";
+const CONTEXT_MAC_DERIVATION_LABEL: &str = "quorate 2026 context mac";
 
 /// A node that has not sent anything yet, and what the server needs to run it.
 pub(super) struct BootedNode {
@@ -83,7 +83,7 @@ fn choose_engine(config: &NodeConfig) -> Result<EngineKind, ServeError> {
 ///
 /// Calls `store_opened` as soon as the store is open. Until then, a panic indicates corrupt files, and the
 /// store catches it. Afterwards the store's threads are running, even while the node waits to join. For
-/// `before_wait`, see [`open_store::open`].
+/// `before_wait`, see [`open_store::open_or_replace_corrupt`].
 pub(super) fn boot(
     config: &NodeConfig,
     clock: Clock,
@@ -91,7 +91,7 @@ pub(super) fn boot(
     store_opened: impl FnOnce(),
 ) -> Result<BootedNode, ServeError> {
     config.validate()?;
-    let budget = MemoryBudget::new(config.memory.map(|size| size.0), available_memory())
+    let budget = MemoryBudget::new(config.memory.map(|size| size.0), machine_or_cgroup_memory())
         .map_err(|problem| ServeError::invalid_config(&problem))?;
     let files = usize::try_from(process_stats::raise_open_file_limit()?).unwrap_or(usize::MAX);
     let credentials = read_credentials(config)?;
@@ -105,15 +105,20 @@ pub(super) fn boot(
         credentials: credentials.clone(),
         me: me.clone(),
         seed_addresses: seed_addresses(config),
-        partition: NetworkPartition::from_config(config),
+        partition: PartitionSimulator::from_config(config),
     };
     let mut membership = MembershipFile::read(config, cluster);
     let kind = choose_engine(config)?;
     let budget = budget.with_engine(kind);
     let connection_limits = ConnectionLimits::new(budget, files);
     let store_options = store_options(config, budget, connection_limits.store_files);
-    let (mut engine, opened, join_response) =
-        open_store::open(config, &joiner, &mut membership, store_options, before_wait)?;
+    let (mut engine, opened, join_response) = open_store::open_or_replace_corrupt(
+        config,
+        &joiner,
+        &mut membership,
+        store_options,
+        before_wait,
+    )?;
     store_opened();
     log_store_recovery(&config.data_dir, &opened);
     bootstrap::check_stored_version(config, &engine)?;
@@ -160,7 +165,7 @@ pub(super) fn boot(
         stored_ring,
         cluster_id: cluster,
         cluster_name: discovered.cluster_name,
-        context_key: ContextMacKey::new(blake3::derive_key(CONTEXT_KEY_PURPOSE, &secret)),
+        context_key: ContextMacKey::new(blake3::derive_key(CONTEXT_MAC_DERIVATION_LABEL, &secret)),
         identity,
         durable_writes: config.store_durability() == Durability::Sync,
         limits: limits_from_config(config, budget),
@@ -286,7 +291,7 @@ fn known_members(
 /// simulated.
 fn gossip_timing(config: &NodeConfig) -> quorate_gossip::Config {
     /// With more nodes, competition for the CPU would cause false suspicions under the fast timing.
-    const LOCAL_MEMBERS_MAX: usize = 16;
+    const FAST_GOSSIP_MEMBERS_MAX: usize = 16;
     let loopback = |address: &str| {
         let parsed = address.parse::<SocketAddr>();
         parsed.map_or_else(
@@ -297,7 +302,7 @@ fn gossip_timing(config: &NodeConfig) -> quorate_gossip::Config {
     let own = config.advertise.as_ref().unwrap_or(&config.listen);
     let others = config.members.iter().map(|member| &member.address);
     let all = others.chain(&config.join).chain([own]);
-    let is_few = config.members.len().max(config.join.len()) <= LOCAL_MEMBERS_MAX;
+    let is_few = config.members.len().max(config.join.len()) <= FAST_GOSSIP_MEMBERS_MAX;
     if is_few && config.dev_delay.is_none() && all.into_iter().all(|address| loopback(address)) {
         quorate_gossip::Config::for_localhost()
     } else {

@@ -32,7 +32,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Opens the store. If it had to be replaced, also returns a member's response, if there was any.
 ///
 /// Calls `before_wait` before waiting for permission to rebuild. Cancelling its token ends the wait.
-pub(super) fn open(
+pub(super) fn open_or_replace_corrupt(
     config: &NodeConfig,
     joiner: &Joiner,
     membership_file: &mut MembershipFile,
@@ -77,7 +77,7 @@ fn await_rebuild_permission(
         let rejected = |rejection| {
             rejections.insert(rejection);
         };
-        joiner.probe_members(&message, rejected, |from, join_response| {
+        joiner.ask_all_members_once(&message, rejected, |from, join_response| {
             responses.insert(from, join_response);
         })?;
         let result = check_rebuild_is_safe(joiner.me.id, &responses);

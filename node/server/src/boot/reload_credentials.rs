@@ -51,7 +51,7 @@ enum ReloadError {
 impl Reloader {
     /// Reloads certificates and revoked tokens at every SIGHUP, until the node stops.
     /// `earlier` holds any SIGHUP that has arrived during startup.
-    pub(super) async fn run(self, earlier: Option<Signal>, ended: CancellationToken) {
+    pub(super) async fn reload_on_sighup(self, earlier: Option<Signal>, ended: CancellationToken) {
         let Ok(mut hangup) = earlier.map_or_else(|| signal(SignalKind::hangup()), Ok) else {
             tracing::warn!("cannot handle SIGHUP: certificates are loaded only at startup");
             return;

@@ -36,7 +36,7 @@ use super::{
     split_brain_recovery,
 };
 use crate::{
-    access::{Connections, Port},
+    access::{ConnectionRegistry, Port},
     config::{NodeConfig, build_info::UNOPTIMISED_WARNING, error::ServeError, files},
     disk::{
         reader_threads::{ReadResult, Readers},
@@ -44,7 +44,8 @@ use crate::{
         watchdog::Watchdog,
     },
     host::{
-        DiskMonitor, Host, HostDependencies, PeerDialler, health::HealthMonitor, memory_monitor,
+        DiskCheckInputs, Host, HostDependencies, PeerLinkFactory, health::HealthMonitor,
+        memory_monitor,
     },
     http::{self, HttpFrontend},
     net::{
@@ -58,11 +59,11 @@ use crate::{
     os::{clock::Clock, postponable_timer::QuicRuntime, random},
     quic::{
         accept::{self, QuicAcceptor},
-        duplicate_node_detection::PeerProcesses,
+        duplicate_node_detection::AdmittedPeerProcesses,
         join::Joiner,
     },
     redis::{self, RedisFrontend},
-    simulated_network::{delay, partition::NetworkPartition},
+    simulated_network::{delay, partition::PartitionSimulator},
     view::text_formats,
 };
 
@@ -72,7 +73,7 @@ const VERBOSE_LOG_FILTER: &str =
 /// How long a graceful stop waits for requests in progress.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a graceful stop waits for peers and clients to learn that their connections are closed.
-const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
+const CONNECTION_CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 const HOST_STATUS_EVERY: Duration = Duration::from_secs(2);
 
 /// How a node stopped.
@@ -106,28 +107,28 @@ impl StopHandle {
 
 /// Runs a node as this process. Logs to standard error (debug lines too if `verbose`), stops at
 /// SIGTERM or SIGINT, and aborts at a panic.
-pub fn serve(config: &NodeConfig, verbose: bool) -> Result<ExitReason, ServeError> {
+pub fn serve_standalone(config: &NodeConfig, verbose: bool) -> Result<ExitReason, ServeError> {
     logging::init(if verbose {
         VERBOSE_LOG_FILTER
     } else {
         LOG_FILTER
     });
-    traces::check_supported()?;
+    traces::check_otlp_compiled_in()?;
     if let Some(warning) = UNOPTIMISED_WARNING {
         tracing::warn!("{warning}");
     }
-    run(config, &StopHandle::default(), EmbeddingMode::Standalone)
+    run(config, &StopHandle::default(), ProcessOwnership::Standalone)
 }
 
 /// Runs a node inside the caller's process, and blocks until `stop` is triggered. The caller handles panics,
 /// and must not let the node continue after one.
 pub fn serve_embedded(config: &NodeConfig, stop: &StopHandle) -> Result<ExitReason, ServeError> {
-    run(config, stop, EmbeddingMode::Embedded)
+    run(config, stop, ProcessOwnership::Embedded)
 }
 
 /// Whether the node has the process to itself. Only then may it handle signals and panics.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum EmbeddingMode {
+enum ProcessOwnership {
     Standalone,
     Embedded,
 }
@@ -135,13 +136,13 @@ enum EmbeddingMode {
 fn run(
     config: &NodeConfig,
     stop: &StopHandle,
-    process: EmbeddingMode,
+    process: ProcessOwnership,
 ) -> Result<ExitReason, ServeError> {
     let clock = Clock::start();
-    dns_cache::restore(&config.data_dir);
+    dns_cache::restore_saved_addresses(&config.data_dir);
     let mut early_signals = None;
     let before_wait = || {
-        if process == EmbeddingMode::Standalone {
+        if process == ProcessOwnership::Standalone {
             early_signals = handle_signals_early(stop)
                 .inspect_err(|error| tracing::warn!(%error, "cannot install signal handlers"))
                 .ok();
@@ -149,7 +150,7 @@ fn run(
         stop.gracefully.clone()
     };
     let booted = open_node::boot(config, clock, before_wait, || {
-        if process == EmbeddingMode::Standalone {
+        if process == ProcessOwnership::Standalone {
             logging::abort_on_panic();
         }
     });
@@ -157,16 +158,16 @@ fn run(
         tracing::info!("stopped during startup");
         return Ok(ExitReason::Graceful);
     }
-    let booted = booted.map_err(ServeError::detect_corruption)?;
+    let booted = booted.map_err(ServeError::reclassify_if_corrupt)?;
     let (_signal_runtime, hangup) = early_signals.unzip();
-    let sockets = Sockets::bind(config)?;
+    let sockets = Sockets::bind_sockets(config)?;
     let runtime = build_runtime(config.thread_count()).map_err(ServeError::Start)?;
     let reason = runtime.block_on(Box::pin(run_node(
         config, booted, sockets, clock, stop, process, hangup,
     )));
     // Shutting down the runtime ends the connections that are still open. Dropping it instead would
     // wait for a disk that hangs.
-    runtime.shutdown_timeout(CLOSE_TIMEOUT);
+    runtime.shutdown_timeout(CONNECTION_CLOSE_TIMEOUT);
     let reason = reason?;
     tracing::info!(?reason, "stopped");
     Ok(reason)
@@ -195,7 +196,7 @@ struct Sockets {
 }
 
 impl Sockets {
-    fn bind(config: &NodeConfig) -> Result<Self, ServeError> {
+    fn bind_sockets(config: &NodeConfig) -> Result<Self, ServeError> {
         let bind_error = |address: &str, key| {
             let address = address.to_owned();
             move |source| ServeError::Bind {
@@ -230,7 +231,7 @@ impl Sockets {
 }
 
 /// All parts of a running node, before its tasks start.
-struct Server {
+struct ServerComponents {
     host: Arc<Host>,
     endpoint: Endpoint,
     http: tokio::net::TcpListener,
@@ -254,14 +255,14 @@ struct HttpTasks {
 
 impl HttpTasks {
     /// Lets every connection finish its accepted requests, and waits until all have closed. Once `force` is
-    /// cancelled, waits for at most `CLOSE_TIMEOUT`.
-    async fn stop(&self, force: &CancellationToken) {
+    /// cancelled, waits for at most `CONNECTION_CLOSE_TIMEOUT`.
+    async fn drain_http_connections(&self, force: &CancellationToken) {
         self.stop.cancel();
         self.tasks.close();
         // This times out only if a client does not read its response.
         let closed = timeout(STOP_TIMEOUT / 2, self.tasks.wait());
         if force.run_until_cancelled(closed).await.is_none() {
-            let _ = timeout(CLOSE_TIMEOUT, self.tasks.wait()).await;
+            let _ = timeout(CONNECTION_CLOSE_TIMEOUT, self.tasks.wait()).await;
         }
     }
 }
@@ -272,7 +273,7 @@ async fn run_node(
     sockets: Sockets,
     clock: Clock,
     stop: &StopHandle,
-    process: EmbeddingMode,
+    process: ProcessOwnership,
     hangup: Option<Signal>,
 ) -> Result<ExitReason, ServeError> {
     let server = build_server(config, booted, sockets, clock)?;
@@ -280,7 +281,7 @@ async fn run_node(
     let endpoint = server.endpoint.clone();
     let tasks = TaskTracker::new();
     let ended = CancellationToken::new();
-    if process == EmbeddingMode::Standalone {
+    if process == ProcessOwnership::Standalone {
         let buffers = &host.buffers;
         let pools = [&buffers.requests, &buffers.responses, &buffers.reads].map(Arc::clone);
         memory_monitor::spawn_memory_monitor(
@@ -298,7 +299,7 @@ async fn run_node(
                 endpoint: endpoint.clone(),
                 public_tls: server.public_tls.clone(),
             };
-            tasks.spawn(reload.run(hangup, ended.clone()));
+            tasks.spawn(reload.reload_on_sighup(hangup, ended.clone()));
         }
     }
     let saving = dns_cache::save_on_change(config.data_dir.clone());
@@ -316,19 +317,20 @@ async fn run_node(
     );
     let reason = await_stop_and_drain(&host, stop).await;
     let eviction = host.process.eviction_reason();
-    let evicted = eviction.map(|why| split_brain_recovery::record_eviction(&config.data_dir, why));
-    http_tasks.stop(&stop.now).await;
+    let evicted =
+        eviction.map(|why| split_brain_recovery::persist_eviction_reason(&config.data_dir, why));
+    http_tasks.drain_http_connections(&stop.now).await;
     endpoint.close(quic_close_code(close::SHUTDOWN), b"the node is stopping");
-    let _ = timeout(CLOSE_TIMEOUT, endpoint.wait_idle()).await;
+    let _ = timeout(CONNECTION_CLOSE_TIMEOUT, endpoint.wait_idle()).await;
     ended.cancel();
     host.close_store();
-    let _ = timeout(CLOSE_TIMEOUT, host.close_readers()).await;
+    let _ = timeout(CONNECTION_CLOSE_TIMEOUT, host.stop_reader_threads()).await;
     // The completions task ends once the store's thread has flushed and dropped its end of the channel.
     let forced = async {
         stop.now.cancelled().await;
         // An embedded node waits longer: its process continues, and needs the data directory unlocked.
-        sleep(if process == EmbeddingMode::Standalone {
-            CLOSE_TIMEOUT
+        sleep(if process == ProcessOwnership::Standalone {
+            CONNECTION_CLOSE_TIMEOUT
         } else {
             STOP_TIMEOUT
         })
@@ -364,7 +366,7 @@ async fn run_node(
         ))
     };
     if let Some(error) = host.take_fatal_error().or_else(flush_failure) {
-        let error = error.detect_corruption();
+        let error = error.reclassify_if_corrupt();
         tracing::error!("{error}");
         return Err(error);
     }
@@ -387,7 +389,7 @@ fn build_quic_endpoint(
         .wrap_udp_socket(udp)
         .map_err(ServeError::Start)?;
     let socket = delay::wrap_socket(config, socket);
-    let socket = match NetworkPartition::from_config(config) {
+    let socket = match PartitionSimulator::from_config(config) {
         Some(cut) => cut.wrap_socket(socket),
         None => socket,
     };
@@ -405,7 +407,7 @@ fn build_server(
     booted: BootedNode,
     sockets: Sockets,
     clock: Clock,
-) -> Result<Server, ServeError> {
+) -> Result<ServerComponents, ServeError> {
     let endpoint = build_quic_endpoint(config, &booted, sockets.quic)?;
     let http = tokio::net::TcpListener::from_std(sockets.http).map_err(ServeError::Start)?;
     let (public_tls, tls) = watch::channel(files::FrontendTls::read(config)?);
@@ -415,9 +417,9 @@ fn build_server(
     let redis = match sockets.redis {
         Some(listener) => {
             let bound = listener.local_addr().map_err(ServeError::Start)?;
-            let address = advertised_address::OwnAddress::new(bound, &member.address);
+            let address = advertised_address::ClientFacingAddress::new(bound, &member.address);
             let listener = tokio::net::TcpListener::from_std(listener);
-            let buckets = config.redis_databases();
+            let buckets = config.redis_database_buckets();
             let seed = u64::from_le_bytes(random::random()?);
             Some((
                 listener.map_err(ServeError::Start)?,
@@ -437,7 +439,7 @@ fn build_server(
     };
     let cluster = booted.credentials.identity().cluster;
     let (links, new_links) = mpsc::unbounded_channel();
-    let dialler = PeerDialler {
+    let dialler = PeerLinkFactory {
         hello: Hello::new(cluster, &config.name, booted.ring.epoch().get()),
         credentials: booted.credentials.into(),
         links,
@@ -465,11 +467,11 @@ fn build_server(
         clock,
         metrics,
         buffers,
-        connections: Connections::new(booted.connection_limits),
+        connections: ConnectionRegistry::new(booted.connection_limits),
         cluster,
         name: config.name.clone(),
         site: booted.site,
-        disk: DiskMonitor {
+        disk: DiskCheckInputs {
             dir: config.data_dir.clone(),
             free_min: config.disk_free_min.0,
             checked: Notify::new(),
@@ -480,7 +482,7 @@ fn build_server(
     host.set_revoked_tokens(reload_credentials::parse_credential_ids(
         &config.revoked_tokens,
     ));
-    Ok(Server {
+    Ok(ServerComponents {
         host,
         endpoint,
         http,
@@ -490,7 +492,7 @@ fn build_server(
             allowed_hosts: config.http_allowed_hosts.clone(),
             origins: config.http_origins.clone(),
             plaintext: config.plaintext.into(),
-            address: advertised_address::OwnAddress::new(http_bound, &member.address),
+            address: advertised_address::ClientFacingAddress::new(http_bound, &member.address),
         },
         links: new_links,
         joiner: booted.joiner,
@@ -501,7 +503,7 @@ fn build_server(
     })
 }
 
-impl Server {
+impl ServerComponents {
     /// Starts every task. Returns the handles of the two that must end last: the store's thread, and
     /// the task that passes its results to the node.
     fn spawn_tasks(
@@ -521,15 +523,15 @@ impl Server {
             ended.clone(),
         );
         tasks.spawn(running);
-        tasks.spawn(joiner.retry_join(host.clone(), ended.clone()));
+        tasks.spawn(joiner.resend_join_periodically(host.clone(), ended.clone()));
         let acceptor = QuicAcceptor {
             host: host.clone(),
             me: self.me,
-            peer_processes: Arc::new(PeerProcesses::new(self.endpoint.clone())),
+            peer_processes: Arc::new(AdmittedPeerProcesses::new(self.endpoint.clone())),
             tasks: tasks.clone(),
             stop: ended.clone(),
         };
-        tasks.spawn(acceptor.run(self.endpoint));
+        tasks.spawn(acceptor.run_accept_loop(self.endpoint));
         tasks.spawn(
             ended
                 .clone()
@@ -541,7 +543,11 @@ impl Server {
             http: self.http_settings.address.clone(),
             redis: self.redis.as_ref().map(|(_, redis)| redis.address.clone()),
         };
-        tasks.spawn(ended.clone().run_until_cancelled_owned(monitor.run()));
+        tasks.spawn(
+            ended
+                .clone()
+                .run_until_cancelled_owned(monitor.run_health_checks()),
+        );
         if let Some((listener, settings)) = self.redis {
             let frontend = RedisFrontend::new(host.clone(), settings, tasks.clone(), ended.clone());
             tasks.spawn(redis::serve(Arc::new(frontend), listener));
@@ -585,7 +591,7 @@ impl Server {
         });
         let timing = host.clone();
         let ended = ended.clone();
-        tasks.spawn(async move { timing.run_timer(ended).await });
+        tasks.spawn(async move { timing.run_node_timer(ended).await });
         let completions = self.store.completions;
         let completing = tasks.spawn(async move { host.forward_write_results(completions).await });
         (completing, self.store.thread)
@@ -616,7 +622,7 @@ async fn run_peer_links(
                 () = ended.cancelled() => {}
                 () = link.wait_until_replaced() => {}
                 () = host.stop_if_duplicate(&link) => {}
-                () = link.run(endpoint, &redials, make_hello, |peer| host.check_user(peer)) => {}
+                () = link.maintain_connection(endpoint, &redials, make_hello, |peer| host.check_credential_still_valid(peer)) => {}
                 () = joiner.fetch_config_on_removal(&host, &link) => {}
             }
         });
@@ -631,7 +637,7 @@ async fn await_stop_and_drain(host: &Host, stop: &StopHandle) -> ExitReason {
         () = host.failed.cancelled() => return ExitReason::Forced,
         () = stop.gracefully.cancelled() => {}
     }
-    let rejects_at = host.begin_stop();
+    let rejects_at = host.begin_graceful_stop();
     tracing::info!(
         in_flight = host.requests_in_flight(),
         grace_seconds = (rejects_at - Instant::now()).as_secs_f32().ceil(),

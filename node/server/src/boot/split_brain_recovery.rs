@@ -29,9 +29,9 @@ use serde::{Serialize, de::DeserializeOwned};
 use super::bootstrap::adopt_join_response;
 use crate::{
     config::{NodeConfig, error::ServeError, files::write_durably},
-    host::split_brain::{BootstrapInfo, EarlierClusterClaim, EvictionReason},
+    host::split_brain::{BootstrapInfo, EarlierClusterClaim, SelfEvictionReason},
     quic::join::Joiner,
-    simulated_network::partition::NetworkPartition,
+    simulated_network::partition::PartitionSimulator,
 };
 
 /// Holds an [`EarlierClusterClaim`].
@@ -41,20 +41,20 @@ const BOOTSTRAP_FILE: &str = "founding.toml";
 /// Holds the reason why this directory was rejected as a clone. Without this file, a supervisor would keep
 /// restarting the clone until the original happens to be down.
 const CLONE_MARKER_FILE: &str = "refused-clone";
-const BATCH_ITEMS: usize = 1_024;
-const BATCH_BYTES: usize = 4 << 20;
+const QUARANTINE_BATCH_ITEMS: usize = 1_024;
+const QUARANTINE_BATCH_BYTES: usize = 4 << 20;
 
 /// Persists the reason for an eviction for the next start, and returns the error to exit with.
-pub(super) fn record_eviction(dir: &Path, eviction: EvictionReason) -> ServeError {
+pub(super) fn persist_eviction_reason(dir: &Path, eviction: SelfEvictionReason) -> ServeError {
     match eviction {
-        EvictionReason::DuplicateNode(reason) => {
+        SelfEvictionReason::DuplicateNode(reason) => {
             let file = dir.join(CLONE_MARKER_FILE);
             match write_durably(&file, reason.as_bytes(), 0o600) {
                 Ok(()) => ServeError::DuplicateNode { reason, file },
                 Err(error) => ServeError::io(&file, error),
             }
         }
-        EvictionReason::SecondCluster(claim) => {
+        SelfEvictionReason::SecondCluster(claim) => {
             match write_toml(&dir.join(CLUSTER_CLAIM_FILE), &claim) {
                 Ok(()) if claim.rejoin_via.is_empty() => ServeError::SecondCluster(claim.witness),
                 Ok(()) => ServeError::MustRejoin,
@@ -122,9 +122,9 @@ pub(super) fn resolve_cluster_claim(
             credentials: joiner.credentials.clone(),
             me: joiner.me.clone(),
             seed_addresses: claim.rejoin_via.clone(),
-            partition: NetworkPartition::from_config(config),
+            partition: PartitionSimulator::from_config(config),
         };
-        let join_response = joiner.join_with_check(true, |join_response| {
+        let join_response = joiner.join_with_response_check(true, |join_response| {
             check_join_response(join_response, joiner.me.id, &claim)
         })?;
         // From here on, the second cluster can no longer be kept.
@@ -205,7 +205,12 @@ fn quarantine_table(
     table: Table,
     now_ms: u64,
 ) -> Result<(), ServeError> {
-    let mut bounds = ScanBounds::new(next_store_key(&[]), Bytes::new(), BATCH_ITEMS, BATCH_BYTES);
+    let mut bounds = ScanBounds::new(
+        next_store_key(&[]),
+        Bytes::new(),
+        QUARANTINE_BATCH_ITEMS,
+        QUARANTINE_BATCH_BYTES,
+    );
     loop {
         let page = engine.scan(table, &bounds);
         let page = page.map_err(|error| ServeError::store_failure(dir, &error))?;

@@ -11,7 +11,7 @@ pub const UNOPTIMISED_WARNING: Option<&str> = if cfg!(debug_assertions) {
 };
 
 /// Returns the error text for using `capability` in a binary that lacks the Cargo feature `feature`.
-pub fn missing_feature(capability: &str, feature: &str) -> String {
+pub fn missing_feature_message(capability: &str, feature: &str) -> String {
     format!(
         "this binary was built without {capability}; use a released package, or build it with \
          `cargo build --release --features {feature}`"

@@ -225,7 +225,7 @@ impl ServeError {
     }
 
     /// Converts a `Store` error to `CorruptStore` if the data directory is marked as corrupt.
-    pub(crate) fn detect_corruption(self) -> Self {
+    pub(crate) fn reclassify_if_corrupt(self) -> Self {
         if let Self::Store { dir, reason } = &self
             && DiskEngine::is_marked_corrupt(dir)
         {
@@ -237,7 +237,7 @@ impl ServeError {
 
     /// True if the node recovers by itself when it starts again.
     #[must_use]
-    pub const fn needs_restart(&self) -> bool {
+    pub const fn is_fixed_by_restart(&self) -> bool {
         matches!(self, Self::MustRejoin | Self::CorruptStore { .. })
     }
 

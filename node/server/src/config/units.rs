@@ -14,7 +14,7 @@ pub struct SizeSetting(pub u64);
 
 /// A whole number of milliseconds, written like `"5ms"`, `"10s"` or `"1h"`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct TimeSetting(pub Duration);
+pub struct DurationSetting(pub Duration);
 
 /// Deserializes a string and rejects bare numbers. The error suggests `units`.
 fn deserialize_with_unit<'de, D: Deserializer<'de>>(
@@ -41,7 +41,7 @@ impl<'de> Deserialize<'de> for SizeSetting {
     }
 }
 
-impl<'de> Deserialize<'de> for TimeSetting {
+impl<'de> Deserialize<'de> for DurationSetting {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
         let text = deserialize_with_unit(from, ["ms", "s"])?;
         parse_duration(&text).map(Self).map_err(D::Error::custom)
@@ -54,13 +54,13 @@ impl Serialize for SizeSetting {
     }
 }
 
-impl Serialize for TimeSetting {
+impl Serialize for DurationSetting {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         to.collect_str(self)
     }
 }
 
-impl fmt::Display for TimeSetting {
+impl fmt::Display for DurationSetting {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         humantime::format_duration(self.0).fmt(f)
     }

@@ -27,7 +27,7 @@ pub(crate) struct CorruptionEvidence {
 }
 
 impl CorruptionEvidence {
-    pub(crate) fn read(dir: &Path) -> Self {
+    pub(crate) fn from_data_dir(dir: &Path) -> Self {
         let mut evidence = Self {
             dir: path::absolute(dir).unwrap_or_else(|_| dir.to_owned()),
             ..Self::default()
@@ -86,7 +86,7 @@ impl CorruptionEvidence {
 }
 
 /// Adds to the stored number of corrupt records.
-pub(crate) fn add_corrupt_records(dir: &Path, count: u64) -> io::Result<()> {
+pub(crate) fn add_to_corrupt_record_count(dir: &Path, count: u64) -> io::Result<()> {
     let text = format!("{}\n", u64::from(read_record_count(dir)) + count);
     write_durably(&dir.join(RECORD_COUNT_FILE), text.as_bytes(), 0o600)
 }
@@ -116,16 +116,16 @@ mod tests {
         let dir = temporary.path();
         fs::write(dir.join("engine.tail-1"), "a power cut is not corruption").unwrap();
         assert_eq!(
-            CorruptionEvidence::read(dir).health_condition("n1", true),
+            CorruptionEvidence::from_data_dir(dir).health_condition("n1", true),
             None
         );
 
-        add_corrupt_records(dir, 2).unwrap();
-        add_corrupt_records(dir, 3).unwrap();
+        add_to_corrupt_record_count(dir, 2).unwrap();
+        add_to_corrupt_record_count(dir, 3).unwrap();
         fs::write(dir.join("engine.damaged-1"), "").unwrap();
         fs::create_dir(dir.join("engine.refused-1")).unwrap();
         fs::write(dir.join("engine.refused-1/table"), [0; 100]).unwrap();
-        let evidence = CorruptionEvidence::read(dir);
+        let evidence = CorruptionEvidence::from_data_dir(dir);
         assert_eq!((evidence.findings, evidence.bytes), (7, 102));
         let message = evidence.health_condition("n1", true).unwrap().message;
         assert!(message.contains("rebuild needs that space"), "{message}");

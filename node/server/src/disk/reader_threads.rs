@@ -26,7 +26,7 @@ use crate::memory::pool::{ByteLease, BytePool};
 
 /// The maximum number of threads that read the store for clients. Network disks need this many
 /// concurrent reads to reach their full throughput.
-const CLIENT_THREADS: usize = 64;
+const CLIENT_READ_THREADS_MAX: usize = 64;
 /// The maximum number of threads for scans and background reads.
 const BACKGROUND_THREADS: usize = 8;
 /// If the average read takes longer than this, reads are going to the disk instead of the page cache,
@@ -80,7 +80,7 @@ impl Readers {
             })
         };
         let readers = Self {
-            clients: pool(CLIENT_THREADS, RECORD_COPIES_PER_READ),
+            clients: pool(CLIENT_READ_THREADS_MAX, RECORD_COPIES_PER_READ),
             background: pool(BACKGROUND_THREADS, RECORD_COPIES_PER_SCAN),
         };
         (readers, received)
@@ -175,7 +175,7 @@ impl ReaderPool {
 
     /// Returns how many threads may read now within the memory budget. Zero only while unconsumed results
     /// fill the budget; the node calls `submit` again after consuming them.
-    fn threads_allowed(&self, state: &PoolState) -> usize {
+    fn threads_within_memory_budget(&self, state: &PoolState) -> usize {
         let free_bytes = self.memory.max().saturating_sub(self.memory.used());
         let each = (self.record_copies * state.largest_record).max(1);
         free_bytes.div_ceil(each).min(self.threads_max)
@@ -192,7 +192,7 @@ impl ReaderPool {
             permit.send(mem::take(&mut state.finished));
         }
         let spare = self
-            .threads_allowed(&state)
+            .threads_within_memory_budget(&state)
             .saturating_sub(state.awake_threads);
         let count = state.extra_threads_needed().min(spare);
         state.awake_threads += count;
@@ -211,7 +211,7 @@ impl ReaderPool {
     fn start_thread(self: &Arc<Self>) {
         let pool = self.clone();
         let builder = thread::Builder::new().name("reader".to_owned());
-        if let Err(error) = builder.spawn(move || pool.run()) {
+        if let Err(error) = builder.spawn(move || pool.run_reader_thread()) {
             tracing::debug!(%error, "cannot start another reader thread");
             let mut state = self.lock_state();
             // Undo the counts for the thread that failed to start; the next `submit` tries again.
@@ -224,7 +224,7 @@ impl ReaderPool {
         }
     }
 
-    fn run(&self) {
+    fn run_reader_thread(&self) {
         let mut state = self.lock_state();
         loop {
             let sleeps = |state: &mut PoolState| state.waking_threads == 0 && !state.is_closed;
@@ -235,7 +235,7 @@ impl ReaderPool {
             }
             state.waking_threads -= 1;
             while (!state.finished.is_empty()
-                || state.awake_threads <= self.threads_allowed(&state))
+                || state.awake_threads <= self.threads_within_memory_budget(&state))
                 && let Some(command) = state.queue.pop_front()
             {
                 let begun = Instant::now();
@@ -251,8 +251,8 @@ impl ReaderPool {
                 state.largest_record =
                     largest.max(state.largest_record - state.largest_record / SIZE_ESTIMATE_DECAY);
                 state.finished.push(result);
-                let continues =
-                    !state.queue.is_empty() && state.awake_threads <= self.threads_allowed(&state);
+                let continues = !state.queue.is_empty()
+                    && state.awake_threads <= self.threads_within_memory_budget(&state);
                 if continues
                     && took.max(state.mean_latency) <= SLOW_READ_TIME
                     && state.finished.len() < RESULTS_PER_BATCH_MAX
@@ -441,7 +441,7 @@ mod tests {
         submit_until(&readers, || hanging() == BACKGROUND_THREADS);
         readers.submit(reads(HANGING_ID + 100..HANGING_ID + 200, false));
         submit_until(&readers, || {
-            hanging() == BACKGROUND_THREADS + CLIENT_THREADS
+            hanging() == BACKGROUND_THREADS + CLIENT_READ_THREADS_MAX
         });
         assert_eq!(
             readers.background.lock_state().queue.len(),

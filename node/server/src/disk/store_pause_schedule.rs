@@ -8,9 +8,9 @@ use quorate_ring::{NodeId, Ring};
 /// The length of a turn, in milliseconds.
 const PAUSE_TURN_MS: u64 = 20_000;
 /// A pause may begin only in the first milliseconds of a turn, so that it ends within the turn.
-const START_WINDOW_MS: u64 = 5_000;
+const PAUSE_START_WINDOW_MS: u64 = 5_000;
 /// The maximum number of turns per cycle. In larger sites, members share turns to keep the wait short.
-const TURNS_MAX: usize = 6;
+const TURNS_PER_CYCLE_MAX: usize = 6;
 
 /// True if the node `me` may begin a pause at `time_ms`, in Unix milliseconds.
 pub(crate) fn is_turn_to_pause_store(ring: &Ring, me: NodeId, time_ms: u64) -> bool {
@@ -18,11 +18,11 @@ pub(crate) fn is_turn_to_pause_store(ring: &Ring, me: NodeId, time_ms: u64) -> b
         return true;
     };
     let members = ring.members_in_site(&own.site);
-    let turns = members.clone().count().min(TURNS_MAX) as u64;
+    let turns = members.clone().count().min(TURNS_PER_CYCLE_MAX) as u64;
     let place = members.take_while(|member| member.id != me).count() as u64;
     turns == 1
         || (time_ms / PAUSE_TURN_MS % turns == place % turns
-            && time_ms % PAUSE_TURN_MS < START_WINDOW_MS)
+            && time_ms % PAUSE_TURN_MS < PAUSE_START_WINDOW_MS)
 }
 
 #[cfg(test)]

@@ -23,7 +23,7 @@ use tokio::sync::mpsc;
 use super::watchdog::Watchdog;
 
 /// How many batches of finished writes may wait in the channel from the store's thread to the node.
-const COMPLETIONS_MAX: usize = 64;
+const QUEUED_WRITE_RESULTS_MAX: usize = 64;
 
 /// The handle through which the node queues writes for the store's thread.
 #[derive(Debug)]
@@ -51,7 +51,7 @@ pub(crate) fn start(
     watchdog: Arc<Watchdog>,
 ) -> io::Result<(StoreHandle, StoreThread)> {
     let (commands, received) = channel();
-    let (done, completions) = mpsc::channel(COMPLETIONS_MAX);
+    let (done, completions) = mpsc::channel(QUEUED_WRITE_RESULTS_MAX);
     let reader = engine.reader();
     let engine = TimedEngine {
         engine,

@@ -30,7 +30,9 @@ impl Host {
         let rejected: Vec<_> = inner
             .open_requests
             .iter()
-            .filter_map(|(id, open)| Some((*id, open.scope.as_ref()?.access_error(&access)?)))
+            .filter_map(|(id, open)| {
+                Some((*id, open.scope.as_ref()?.error_if_access_lost(&access)?))
+            })
             .collect();
         let ids: BTreeSet<_> = rejected.iter().map(|(id, _)| RequestId(*id)).collect();
         for (id, error) in rejected {

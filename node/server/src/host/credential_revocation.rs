@@ -25,7 +25,7 @@ impl Host {
     /// Returns the user of a token that is valid now.
     pub(crate) fn authenticate_token(&self, token: &str) -> Result<Arc<User>, BadCredential> {
         let user = self.token_user(token).ok_or(BadCredential::Invalid)?;
-        self.check_user(&user)?;
+        self.check_credential_still_valid(&user)?;
         Ok(user)
     }
 
@@ -40,7 +40,7 @@ impl Host {
     }
 
     /// Fails if a credential is no longer valid.
-    pub(crate) fn check_user(&self, user: &User) -> Result<(), BadCredential> {
+    pub(crate) fn check_credential_still_valid(&self, user: &User) -> Result<(), BadCredential> {
         if user
             .expires
             .is_some_and(|end| end <= self.clock.now().wall_ms / 1_000)
@@ -50,7 +50,7 @@ impl Host {
         let access = self.access_table();
         let id = &user.principal.credential;
         let is_revoked = match &user.auth_method {
-            AuthMethod::Token { signer } if !self.tokens.load().trusts(signer) => {
+            AuthMethod::Token { signer } if !self.tokens.load().trusts_public_key(signer) => {
                 return Err(BadCredential::Invalid);
             }
             AuthMethod::Token { .. } | AuthMethod::ClientCertificate => {
@@ -94,7 +94,7 @@ impl Host {
             let mut entries = BTreeMap::new();
             for (user, address, why) in self
                 .connections
-                .evict_invalid_users(|user| self.check_user(user))
+                .evict_invalid_users(|user| self.check_credential_still_valid(user))
             {
                 let key = (user.principal.credential, address.ip());
                 let (.., count) = entries.entry(key).or_insert((user, address, why, 0));
@@ -107,7 +107,7 @@ impl Host {
             for link in links {
                 if link
                     .peer_certificate()
-                    .is_some_and(|peer| self.check_user(&peer).is_err())
+                    .is_some_and(|peer| self.check_credential_still_valid(&peer).is_err())
                 {
                     link.recheck_certificate();
                 }
@@ -125,7 +125,7 @@ impl Host {
     /// Cancels the requests on all streams of the QUIC connection that `send_queue` belongs to.
     pub(crate) fn cancel_connection_requests(&self, send_queue: &SendQueue) {
         self.drive_node(|inner, now| {
-            let ids = inner.open_requests.cancel_connection(send_queue);
+            let ids = inner.open_requests.cancel_by_connection(send_queue);
             inner.node.handle_cancel(now, &ids);
         });
     }

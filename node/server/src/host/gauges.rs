@@ -5,7 +5,7 @@ use quorate_ring::NodeId;
 
 use super::Host;
 use crate::{
-    observe::metrics::{ClusterState, GaugeSnapshot},
+    observe::metrics::{ClusterGaugeSnapshot, GaugeSnapshot},
     os::process_stats,
 };
 
@@ -45,7 +45,7 @@ impl Host {
             .corruption_findings
             .set(findings.unwrap_or(i64::MAX));
         drop(inner);
-        self.metrics.cluster.update_gauges(&ClusterState {
+        self.metrics.cluster.update_gauges(&ClusterGaugeSnapshot {
             config: &config,
             are_peers_upgraded,
             me: NodeId::from_name(&self.name),

@@ -24,7 +24,7 @@ use crate::{
     access::user::certificate_id,
     config::files::{FrontendCertificate, FrontendTls},
     disk::watchdog::HANG_TIMEOUT,
-    net::advertised_address::OwnAddress,
+    net::advertised_address::ClientFacingAddress,
     view::{
         health::{RENEW_ADVICE, certificate_expiry_warning, disk_full_condition},
         text_formats::format_size,
@@ -41,14 +41,14 @@ const FJALL_BYTES_MAX: u64 = 30_000_000_000;
 pub(crate) struct HealthMonitor {
     pub(crate) host: Arc<Host>,
     pub(crate) tls: watch::Receiver<FrontendTls>,
-    pub(crate) http: OwnAddress,
-    pub(crate) redis: Option<OwnAddress>,
+    pub(crate) http: ClientFacingAddress,
+    pub(crate) redis: Option<ClientFacingAddress>,
 }
 
 impl HealthMonitor {
     /// Observes the host every second, and after each check of its disk. Never returns.
-    pub(crate) async fn run(self) {
-        let mut log = ConditionLog::default();
+    pub(crate) async fn run_health_checks(self) {
+        let mut log = ConditionLogTimes::default();
         loop {
             let mut observed = self.disk_health_conditions();
             observed.extend(self.node_certificate_warnings());
@@ -186,7 +186,7 @@ fn engine_size_warning(name: &str, engine: EngineKind, bytes: u64) -> Option<Nod
 fn check_public_certificate(
     name: &str,
     certificate: &FrontendCertificate,
-    address: &OwnAddress,
+    address: &ClientFacingAddress,
 ) -> Option<NodeCondition> {
     // A separate certificate may be meant for the name of a load balancer, which the node does not know.
     if let Some(setting) = certificate.setting {
@@ -216,9 +216,9 @@ fn certificate_covers_host(certificate: &CertificateDer<'_>, host: &str) -> bool
 
 /// When each current kind of condition was last logged, with its severity.
 #[derive(Default)]
-struct ConditionLog(BTreeMap<(ConditionKind, bool), Instant>);
+struct ConditionLogTimes(BTreeMap<(ConditionKind, bool), Instant>);
 
-impl ConditionLog {
+impl ConditionLogTimes {
     /// Logs the conditions that have begun or ended, and those that are due for a reminder.
     fn log_condition_changes(&mut self, conditions: &[NodeCondition]) {
         let before = std::mem::take(&mut self.0);

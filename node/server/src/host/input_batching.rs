@@ -23,7 +23,7 @@ use quorate_wire::{Frame, Request};
 
 use super::{Host, HostState, OutgoingMessage, ResponseRecipient};
 use crate::{
-    net::codec::{ClientBatch, decode_messages},
+    net::codec::{ClientRequestBatch, decode_peer_messages},
     observe::metrics::Op,
 };
 
@@ -42,7 +42,7 @@ impl Host {
             self.drive_node(|inner, now| {
                 for input in inputs.by_ref().take(INPUTS_MAX) {
                     apply(inner, now, input);
-                    self.process_outputs(inner);
+                    self.process_node_outputs(inner);
                 }
             });
         }
@@ -84,13 +84,13 @@ impl Host {
         &self,
         requests: Vec<(u64, Request)>,
         cancelled: &BTreeMap<u64, usize>,
-        batch: &Arc<ClientBatch>,
+        batch: &Arc<ClientRequestBatch>,
         from: &Principal,
     ) {
         self.feed_node_in_batches(requests, |inner, now, (frame, request)| {
             // A long poll must not pin the memory leases of the whole batch while it waits.
             let batch = if let Request::Wait(_) | Request::Feed(_) = request {
-                Arc::new(ClientBatch {
+                Arc::new(ClientRequestBatch {
                     send_queue: batch.send_queue.clone(),
                     leases: None,
                 })
@@ -109,8 +109,11 @@ impl Host {
         });
         if !cancelled.is_empty() {
             self.drive_node(|inner, now| {
-                let cancel =
-                    |frame: &u64| inner.open_requests.cancel_frame(&batch.send_queue, *frame);
+                let cancel = |frame: &u64| {
+                    inner
+                        .open_requests
+                        .cancel_by_frame_id(&batch.send_queue, *frame)
+                };
                 let ids: BTreeSet<_> = cancelled.keys().flat_map(cancel).collect();
                 self.metrics.cancels.inc_by(ids.len() as u64);
                 inner.node.handle_cancel(now, &ids);
@@ -122,13 +125,13 @@ impl Host {
     pub(crate) fn on_peer_messages(&self, frames: impl IntoIterator<Item = Frame>, from: NodeId) {
         let mut messages = Vec::new();
         for frame in frames {
-            let decoded = decode_messages(&frame, &self.metrics);
+            let decoded = decode_peer_messages(&frame, &self.metrics);
             messages.reserve(decoded.len());
             for message in decoded {
                 if let Message::Gossip(gossip) = &message {
                     self.metrics.gossip.count_received(&gossip.kind);
                 }
-                messages.extend(self.consume_non_core_message(from, message));
+                messages.extend(self.consume_redis_or_load_report(from, message));
             }
         }
         self.feed_node_in_batches(messages, |inner, now, message| {

@@ -23,7 +23,7 @@ impl Host {
             let ended = (self.report_time_ms() / 1_000).saturating_sub(1);
             let load = &self.metrics.load;
             let mut report = load.take_report(ended);
-            self.record_load(NodeId::from_name(&self.name), &report);
+            self.record_traffic_report(NodeId::from_name(&self.name), &report);
             let empty = ClientTrafficReport {
                 second: ended,
                 ..ClientTrafficReport::default()
@@ -32,7 +32,7 @@ impl Host {
             let watchers = if is_empty {
                 Vec::new()
             } else {
-                load.publish(&report)
+                load.store_report_and_get_watchers(&report)
             };
             let is_watching = load.has_open_dashboard(ended);
             report.is_dashboard_open = is_watching;
@@ -58,13 +58,13 @@ impl Host {
             .collect()
     }
 
-    pub(super) fn record_load(&self, from: NodeId, report: &ClientTrafficReport) {
+    pub(super) fn record_traffic_report(&self, from: NodeId, report: &ClientTrafficReport) {
         let now = self.report_time_ms() / 1_000;
         self.metrics.load.record_report(now, from, report);
         if !report.is_dashboard_open {
             return;
         }
-        let missed = self.metrics.load.add_watcher(now, from);
+        let missed = self.metrics.load.add_dashboard_peer(now, from);
         if missed.is_empty() {
             return;
         }

@@ -15,7 +15,7 @@ use crate::net::peer_link::Link;
 
 impl Host {
     /// Returns the outgoing connection to a peer.
-    pub(crate) fn link_to_peer(&self, node: NodeId) -> Option<Arc<Link>> {
+    pub(crate) fn find_peer_link(&self, node: NodeId) -> Option<Arc<Link>> {
         self.lock_state().links.get(&node).cloned()
     }
 
@@ -55,7 +55,7 @@ impl Host {
 
     /// Whether any other node has a connection to this one.
     pub(crate) fn has_inbound_connection(&self) -> bool {
-        self.connections.peer_count() != 0
+        self.connections.peer_connection_count() != 0
     }
 
     /// True for a node that has joined the cluster, but has not been given partitions of the ring yet.
@@ -78,7 +78,7 @@ impl Host {
     }
 
     /// True if `node` waits to be staged, and was never removed.
-    pub(crate) fn is_pending_member(&self, node: NodeId) -> bool {
+    pub(crate) fn is_awaiting_admission(&self, node: NodeId) -> bool {
         let inner = self.lock_state();
         let view = inner.node.view();
         view.awaits_join_approval(node) && !view.config().removed.contains(&node)
@@ -96,7 +96,7 @@ impl Host {
 
     /// Waits until `node` is no longer a peer. A change of its address does not end the wait.
     pub(crate) async fn wait_until_peer_removed(&self, node: NodeId) {
-        while let Some(link) = self.link_to_peer(node) {
+        while let Some(link) = self.find_peer_link(node) {
             link.wait_until_replaced().await;
         }
     }

@@ -12,10 +12,12 @@ use std::{
 
 use mimalloc::sys::{mi_option_arena_purge_min_size, mi_option_purge_delay};
 
-use crate::{access::Connections, memory::pool::BytePool, os::process_stats::resident_memory};
+use crate::{
+    access::ConnectionRegistry, memory::pool::BytePool, os::process_stats::resident_memory,
+};
 
 /// The assumed maximum growth rate of the process, which determines the pause between two checks.
-const GROWTH_BYTES_PER_MS: usize = 2 << 20;
+const ASSUMED_GROWTH_BYTES_PER_MS: usize = 2 << 20;
 const CHECK_INTERVAL_MIN: Duration = Duration::from_millis(5);
 /// The minimum pause while the pools are blocked, which can last long with thousands of idle connections.
 const CHECK_INTERVAL_WHILE_BLOCKED: Duration = Duration::from_millis(25);
@@ -41,7 +43,7 @@ const HUGE_PAGES_FREE_MIN: usize = 256 << 20;
 pub(crate) fn spawn_memory_monitor(
     budget: usize,
     pools: [Arc<BytePool>; 3],
-    connections: Arc<Connections>,
+    connections: Arc<ConnectionRegistry>,
 ) -> io::Result<()> {
     let large = budget - (budget / 3).min(1 << 30);
     let critical = budget - (budget / 4).min(512 << 20);
@@ -89,8 +91,9 @@ pub(crate) fn spawn_memory_monitor(
             }
             let is_short = bytes > budget - budget / 32;
             connections.set_short_of_memory(is_short);
-            let pause =
-                Duration::from_millis((large.saturating_sub(bytes) / GROWTH_BYTES_PER_MS) as u64);
+            let pause = Duration::from_millis(
+                (large.saturating_sub(bytes) / ASSUMED_GROWTH_BYTES_PER_MS) as u64,
+            );
             let least = if blocked.is_some() {
                 CHECK_INTERVAL_WHILE_BLOCKED
             } else {

@@ -10,15 +10,15 @@ use crate::os::random::random;
 
 /// The node's pool of [writers](quorate_wire::op_id). Clones share it.
 #[derive(Clone, Default)]
-pub(super) struct OpIdPool(Arc<Mutex<OpIdAllocator>>);
+pub(super) struct WriterIdPool(Arc<Mutex<OpIdAllocator>>);
 
 /// The id of a write in progress. Dropping a node-assigned id discards its writer id instead of reusing it.
 pub(super) struct PendingOpId {
     pub(super) id: u128,
-    pool: Option<OpIdPool>,
+    pool: Option<WriterIdPool>,
 }
 
-impl OpIdPool {
+impl WriterIdPool {
     /// Fills in a write's `op_id` and `retry` fields. Returns `None` for other requests.
     pub(super) fn assign_op_id(
         &self,
@@ -47,7 +47,7 @@ impl OpIdPool {
 impl PendingOpId {
     /// Returns the writer id to the pool, if the response shows that it is safe to reuse.
     pub(super) fn release_writer_id(self, response: &Response) {
-        if let Some(OpIdPool(writers)) = self.pool {
+        if let Some(WriterIdPool(writers)) = self.pool {
             let mut writers = writers.lock().unwrap_or_else(PoisonError::into_inner);
             writers.release_op_id(self.id, Ok(response));
         }

@@ -14,9 +14,9 @@ use tokio::sync::oneshot;
 use super::permission_recheck::PermissionRecheck;
 use crate::{
     memory::{pool::Permit, response_size_estimates::BucketEstimateIndex},
-    net::{codec::ClientBatch, send_queue::SendQueue},
+    net::{codec::ClientRequestBatch, send_queue::SendQueue},
     observe::{
-        audit::AuditEntry,
+        audit::PendingAuditEntry,
         metrics::{Op, buckets::BucketSeries},
     },
 };
@@ -31,7 +31,7 @@ pub(super) struct OpenRequest {
     /// The metrics of its bucket.
     pub(super) bucket_metrics: Option<Arc<BucketSeries>>,
     pub(super) started: Instant,
-    pub(super) audit: Option<Box<AuditEntry>>,
+    pub(super) audit: Option<Box<PendingAuditEntry>>,
     pub(super) scope: Option<Box<PermissionRecheck>>,
 }
 
@@ -45,15 +45,15 @@ impl OpenRequest {
         }
     }
 
-    fn self_revoking_sender(&self) -> Option<SocketAddr> {
-        self.audit.as_ref()?.self_revoking_sender()
+    fn sender_if_self_revocation(&self) -> Option<SocketAddr> {
+        self.audit.as_ref()?.sender_if_self_revocation()
     }
 }
 
 /// The receiver of a response.
 pub(super) enum ResponseRecipient {
     SendQueue {
-        batch: Arc<ClientBatch>,
+        batch: Arc<ClientRequestBatch>,
         frame: u64,
     },
     Task(oneshot::Sender<Response>),
@@ -95,8 +95,11 @@ impl OpenRequests {
     pub(super) fn insert(&mut self, id: u64, request: OpenRequest) {
         self.by_frame
             .extend(request.client_frame_id().map(|frame| (frame, id)));
-        self.own_revocations
-            .extend(request.self_revoking_sender().map(|sender| (sender, id)));
+        self.own_revocations.extend(
+            request
+                .sender_if_self_revocation()
+                .map(|sender| (sender, id)),
+        );
         self.by_id.insert(id, request);
     }
 
@@ -105,7 +108,7 @@ impl OpenRequests {
         if let Some(frame) = request.client_frame_id() {
             self.by_frame.remove(&(frame, id));
         }
-        if let Some(sender) = request.self_revoking_sender() {
+        if let Some(sender) = request.sender_if_self_revocation() {
             self.own_revocations.remove(&(sender, id));
         }
         Some(request)
@@ -133,13 +136,17 @@ impl OpenRequests {
     }
 
     /// Cancels the requests that came in frames with this id on the stream of `send_queue`, and returns them.
-    pub(super) fn cancel_frame(&mut self, send_queue: &SendQueue, id: u64) -> BTreeSet<RequestId> {
+    pub(super) fn cancel_by_frame_id(
+        &mut self,
+        send_queue: &SendQueue,
+        id: u64,
+    ) -> BTreeSet<RequestId> {
         let frame = ClientFrameId::new(send_queue, id);
-        self.cancel_frames(frame..=frame)
+        self.cancel_by_frame_range(frame..=frame)
     }
 
     /// Cancels the requests on all streams of the connection that `send_queue` belongs to, and returns them.
-    pub(super) fn cancel_connection(&mut self, send_queue: &SendQueue) -> BTreeSet<RequestId> {
+    pub(super) fn cancel_by_connection(&mut self, send_queue: &SendQueue) -> BTreeSet<RequestId> {
         let first = ClientFrameId {
             stream: 0,
             ..ClientFrameId::new(send_queue, 0)
@@ -148,10 +155,13 @@ impl OpenRequests {
             stream: usize::MAX,
             ..ClientFrameId::new(send_queue, u64::MAX)
         };
-        self.cancel_frames(first..=last)
+        self.cancel_by_frame_range(first..=last)
     }
 
-    fn cancel_frames(&mut self, frames: RangeInclusive<ClientFrameId>) -> BTreeSet<RequestId> {
+    fn cancel_by_frame_range(
+        &mut self,
+        frames: RangeInclusive<ClientFrameId>,
+    ) -> BTreeSet<RequestId> {
         let (first, last) = frames.into_inner();
         let found = self.by_frame.range((first, 0)..=(last, u64::MAX));
         let ids: Vec<u64> = found.map(|(_, id)| *id).collect();
@@ -165,7 +175,7 @@ mod tests {
     use crate::memory::pool::BytePool;
 
     fn request(send_queue: &Arc<SendQueue>, frame: u64) -> OpenRequest {
-        let batch = Arc::new(ClientBatch {
+        let batch = Arc::new(ClientRequestBatch {
             send_queue: send_queue.clone(),
             leases: None,
         });
@@ -193,11 +203,11 @@ mod tests {
         open.insert(4, request(&neighbour, 7));
         open.insert(5, request(&foreign, 7));
         assert_eq!(
-            open.cancel_frame(&stream, 7),
+            open.cancel_by_frame_id(&stream, 7),
             BTreeSet::from([1, 2].map(RequestId))
         );
         assert_eq!(
-            open.cancel_connection(&stream),
+            open.cancel_by_connection(&stream),
             BTreeSet::from([3, 4].map(RequestId))
         );
         assert!(matches!(

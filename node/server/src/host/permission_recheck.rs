@@ -33,12 +33,12 @@ impl PermissionRecheck {
     }
 
     /// Removes the parts of the response that the user may not read.
-    pub(super) fn filter_response(&self, access: &AccessTable, response: &mut Response) {
+    pub(super) fn remove_forbidden_parts(&self, access: &AccessTable, response: &mut Response) {
         access.hide_unreadable_buckets(&self.principal, response);
     }
 
     /// Returns an error if the user may no longer read the bucket that the request waits on.
-    pub(super) fn access_error(&self, access: &AccessTable) -> Option<ErrorBody> {
+    pub(super) fn error_if_access_lost(&self, access: &AccessTable) -> Option<ErrorBody> {
         access
             .authorize(
                 &self.principal,

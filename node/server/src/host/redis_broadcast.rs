@@ -30,13 +30,13 @@ impl Host {
     }
 
     /// Consumes Redis broadcasts and load reports. Returns any other message, for the state machine.
-    pub(super) fn consume_non_core_message(
+    pub(super) fn consume_redis_or_load_report(
         &self,
         from: NodeId,
         message: Message,
     ) -> Option<Message> {
         if let Message::Load(report) = &message {
-            self.record_load(from, report);
+            self.record_traffic_report(from, report);
             return None;
         }
         let Message::Redis { note: payload } = message else {
@@ -73,7 +73,8 @@ impl Host {
                 }
                 BACKPRESSURE_TIMEOUT
             };
-            link.publish(&message, max_wait, &self.metrics).await;
+            link.send_pubsub_message(&message, max_wait, &self.metrics)
+                .await;
         }
     }
 

@@ -10,7 +10,7 @@ use super::Host;
 
 /// The stage of a node's life cycle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ServiceStage {
+pub(crate) enum LifecycleStage {
     Starting,
     Ready,
     /// The node is being drained or stopped, but serves requests until its grace period ends.
@@ -22,7 +22,7 @@ pub(crate) enum ServiceStage {
 /// The state that determines whether the node can serve clients.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ServiceStatus {
-    pub(crate) stage: ServiceStage,
+    pub(crate) stage: LifecycleStage,
     /// The number of members of the ring.
     pub(crate) members: usize,
     /// The number of reachable members, including this node.
@@ -34,13 +34,13 @@ impl Host {
         let inner = self.lock_state();
         let view = inner.node.view();
         let stage = if view.is_ready() {
-            ServiceStage::Ready
+            LifecycleStage::Ready
         } else if view.is_drained(self.clock.now()) {
-            ServiceStage::Drained
+            LifecycleStage::Drained
         } else if view.is_draining() {
-            ServiceStage::Draining
+            LifecycleStage::Draining
         } else {
-            ServiceStage::Starting
+            LifecycleStage::Starting
         };
         ServiceStatus {
             stage,
@@ -65,7 +65,7 @@ impl Host {
     }
 
     /// Returns whether this node can read or write most keys in one of these buckets. `None` if none exists.
-    pub(crate) fn has_quorum(&self, buckets: &[String]) -> Option<bool> {
+    pub(crate) fn has_quorum_in_any_bucket(&self, buckets: &[String]) -> Option<bool> {
         let inner = self.lock_state();
         let view = inner.node.view();
         let mut known = buckets
@@ -92,13 +92,13 @@ impl Host {
         }
         // An unadmitted node has no link.
         let peer = self
-            .link_to_peer(NodeId::from_name(name))
+            .find_peer_link(NodeId::from_name(name))
             .and_then(|link| link.peer_certificate());
-        peer.is_some_and(|peer| self.check_user(&peer).is_ok())
+        peer.is_some_and(|peer| self.check_credential_still_valid(&peer).is_ok())
     }
 
     /// The name and the address of each other trusted member of this site that serves Redis clients now.
-    pub(crate) fn redis_peers(&self) -> Vec<(String, String)> {
+    pub(crate) fn peers_serving_redis(&self) -> Vec<(String, String)> {
         let mut peers = self.lock_state().node.view().redis_peers();
         peers.retain(|(name, _)| self.is_trusted_member(name));
         peers

@@ -31,7 +31,7 @@ pub(crate) struct ProcessIdentity {
     bootstrap_info: BootstrapInfo,
     /// The time and the witness of the last claim that has not stopped this node.
     last_claim: Mutex<Option<(Instant, String)>>,
-    eviction: OnceLock<EvictionReason>,
+    eviction: OnceLock<SelfEvictionReason>,
 }
 
 /// What a data directory records about the bootstrap of its cluster.
@@ -61,7 +61,7 @@ pub(crate) struct EarlierClusterClaim {
 
 /// Why this process must not continue as its node.
 #[derive(Clone, Debug)]
-pub(crate) enum EvictionReason {
+pub(crate) enum SelfEvictionReason {
     /// Another process of this node is still reachable from a member. Holds that member's explanation.
     DuplicateNode(String),
     SecondCluster(EarlierClusterClaim),
@@ -78,7 +78,7 @@ impl ProcessIdentity {
         }
     }
 
-    pub(crate) fn eviction_reason(&self) -> Option<EvictionReason> {
+    pub(crate) fn eviction_reason(&self) -> Option<SelfEvictionReason> {
         self.eviction.get().cloned()
     }
 
@@ -139,7 +139,7 @@ impl Host {
         let witness = format!("node {name:?} (certificate {credential}) at {from}");
         if !self.process.bootstrap_info.keeps_cluster && (is_initial_member || is_young || is_alone)
         {
-            self.evict_this_node(EvictionReason::SecondCluster(EarlierClusterClaim {
+            self.evict_this_node(SelfEvictionReason::SecondCluster(EarlierClusterClaim {
                 witness,
                 directory: (!is_alone).then(|| me.uuid.to_string()),
                 // A node certificate alone must not be enough to choose this node's cluster.
@@ -175,12 +175,12 @@ impl Host {
             if is_registered && self.has_inbound_connection() {
                 tracing::error!("{reason}: stop that process, which is a clone of this node");
             } else {
-                self.evict_this_node(EvictionReason::DuplicateNode(reason));
+                self.evict_this_node(SelfEvictionReason::DuplicateNode(reason));
             }
         }
     }
 
-    fn evict_this_node(&self, eviction: EvictionReason) {
+    fn evict_this_node(&self, eviction: SelfEvictionReason) {
         self.process.eviction.get_or_init(|| eviction);
         self.failed.cancel();
     }

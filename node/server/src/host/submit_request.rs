@@ -81,13 +81,13 @@ impl Host {
             from: from.clone(),
             op,
             address: audit::remote_address(),
-            trace_parent: traces::current_parent(),
+            trace_parent: traces::current_parent_span(),
             response_sender: sender,
         };
         let mut queue = self.inbox.lock_queue();
         if queue.is_closed {
             drop(queue);
-            self.start_submissions(vec![submission]);
+            self.start_submitted_requests(vec![submission]);
         } else {
             queue.submissions.push(submission);
             if queue.submissions.len() == 1 {
@@ -112,17 +112,17 @@ impl Host {
     }
 
     /// Starts the submitted requests, and makes later ones start immediately.
-    pub(super) fn close_inbox(&self) {
+    pub(super) fn drain_and_bypass_inbox(&self) {
         self.inbox.lock_queue().is_closed = true;
         self.drain_inbox();
     }
 
     fn drain_inbox(&self) {
         let submissions = mem::take(&mut self.inbox.lock_queue().submissions);
-        self.start_submissions(submissions);
+        self.start_submitted_requests(submissions);
     }
 
-    fn start_submissions(&self, submissions: Vec<SubmittedRequest>) {
+    fn start_submitted_requests(&self, submissions: Vec<SubmittedRequest>) {
         self.feed_node_in_batches(submissions, |inner, now, submission| {
             let SubmittedRequest {
                 id,

@@ -19,7 +19,7 @@ use crate::{
         response_size_estimates::BucketEstimateIndex,
     },
     net::buffer_pools::overloaded_error,
-    observe::{audit::AuditEntry, metrics::Op},
+    observe::{audit::PendingAuditEntry, metrics::Op},
 };
 
 /// Limits pending requests and waiters. Each holds a permit until its response.
@@ -36,7 +36,7 @@ impl RequestQuotas {
         }
     }
 
-    fn admit(&self, user: &str, request: &Request) -> Result<Permit, Limit> {
+    fn try_acquire_quota(&self, user: &str, request: &Request) -> Result<Permit, Limit> {
         if let Request::Wait(_) | Request::Feed(_) = request {
             self.waiter_permits.try_acquire(user).ok_or(Limit::Waiters)
         } else {
@@ -61,12 +61,16 @@ impl HostState {
         let exists = |bucket: &str| self.node.view().bucket(bucket).is_some();
         let open = OpenRequest {
             recipient,
-            permit: self.quotas.admit(&from.name, &request),
+            permit: self.quotas.try_acquire_quota(&from.name, &request),
             op,
             bucket: BucketEstimateIndex::for_request(&request),
             bucket_metrics: self.bucket_labels.series_for(&request, exists),
             started: now.mono,
-            audit: AuditEntry::begin_for_request(self.node.view().access_rules(), from, &request),
+            audit: PendingAuditEntry::begin_for_request(
+                self.node.view().access_rules(),
+                from,
+                &request,
+            ),
             scope: PermissionRecheck::for_request(from, &request),
         };
         if let Err(limit) = open.permit {

@@ -33,7 +33,7 @@ impl HttpFrontend {
         handle: &ConnectionHandle,
         user: Arc<User>,
     ) -> Result<CancellationToken, HttpError> {
-        handle.authenticate(user).map_err(|_| {
+        handle.set_authenticated_user(user).map_err(|_| {
             self.host.metrics.count_rejected(Limit::HttpConnections);
             HttpError::overloaded(Limit::HttpConnections).with_header(header::CONNECTION, "close")
         })
@@ -85,7 +85,7 @@ impl HttpFrontend {
     }
 
     /// Returns the user and role of a request's bearer token. The node checks the role later.
-    pub(super) fn principal(&self, headers: &HeaderMap) -> Result<Principal, HttpError> {
+    pub(super) fn principal_from_token(&self, headers: &HeaderMap) -> Result<Principal, HttpError> {
         Ok(self.authenticate(headers)?.principal.clone())
     }
 

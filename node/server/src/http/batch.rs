@@ -27,14 +27,14 @@ use serde_json::Value;
 use super::{
     error::{HttpError, http_status, invalid_argument},
     reject_unused_input,
-    request_body::{detect_disconnect, receive},
+    request_body::{receive, stop_if_client_disconnected},
     shared_state::{HttpFrontend, HttpState},
     url_params,
-    write_validation::{NodeRequest, Precondition, WriteKind, WriteSpec},
+    write_validation::{Precondition, UnvalidatedWrite, ValidatedRequest, WriteKind},
 };
 use crate::{
     memory::{pool::ByteLease, response_size_estimates::response_bytes},
-    net::{buffer_pools::shorten_response, codec::RESPONSE_POOL_PARTS},
+    net::{buffer_pools::omit_values_or_reject, codec::RESPONSE_POOL_PARTS},
     view::{
         data::{ReadView, WriteView},
         error::error_json,
@@ -131,11 +131,11 @@ impl BatchOperation {
         name: Name,
         timeout_ms: u32,
         find_bucket: impl FnOnce(&str) -> Option<Bucket>,
-    ) -> Result<NodeRequest, ErrorBody> {
+    ) -> Result<ValidatedRequest, ErrorBody> {
         match self.op {
             BatchVerb::Get => self
                 .to_get_request(name, timeout_ms)
-                .map(NodeRequest::from_get),
+                .map(ValidatedRequest::from_get),
             BatchVerb::Write(kind) => self
                 .to_write_spec(kind, name, timeout_ms)?
                 .into_request(find_bucket),
@@ -160,7 +160,7 @@ impl BatchOperation {
             ("op_id", self.op_id.is_some()),
             ("retry", self.retry),
         ];
-        reject_unused_input::reject_inputs("a get", &of_writes)?;
+        reject_unused_input::reject_first_unused_input("a get", &of_writes)?;
         Ok(GetRequest {
             bucket: self.bucket.clone(),
             key: name.key,
@@ -178,10 +178,10 @@ impl BatchOperation {
         kind: WriteKind,
         name: Name,
         timeout_ms: u32,
-    ) -> Result<WriteSpec<'_>, ErrorBody> {
+    ) -> Result<UnvalidatedWrite<'_>, ErrorBody> {
         let of_reads = [("r", self.r.is_some()), ("pr", self.pr.is_some())];
-        reject_unused_input::reject_inputs("a write", &of_reads)?;
-        Ok(WriteSpec {
+        reject_unused_input::reject_first_unused_input("a write", &of_reads)?;
+        Ok(UnvalidatedWrite {
             kind,
             bucket: &self.bucket,
             name,
@@ -252,7 +252,7 @@ pub(super) async fn handle_batch(
     State(web): HttpState,
     request: Request,
 ) -> Result<Response, HttpError> {
-    let principal = web.principal(request.headers())?;
+    let principal = web.principal_from_token(request.headers())?;
     let (head, body) = reject_unused_input::reject_params(request)
         .await?
         .into_parts();
@@ -267,15 +267,15 @@ pub(super) async fn handle_batch(
         )));
     }
     let timeout_ms = url_params::parse_timeout_ms(batch.timeout.as_deref())?;
-    detect_disconnect(&web).await;
+    stop_if_client_disconnected(&web).await;
     let mut waiting = FuturesOrdered::new();
-    let mut results = BatchResponse {
+    let mut results = BatchResponseBuilder {
         body: br#"{"results":["#.to_vec(),
         lease: web
             .host
             .buffers
             .responses
-            .user_share(&principal.name)
+            .sub_pool_for_user(&principal.name)
             .reserve_without_waiting(0),
     };
     // As for a QUIC connection, the estimated responses in flight may use only a part of the response pool.
@@ -298,7 +298,7 @@ pub(super) async fn handle_batch(
             break;
         };
         expected_bytes -= pending_op.expected_bytes;
-        results.push(&web, &pending_op, response);
+        results.append_result(&web, &pending_op, response);
     }
     Ok(results.into_response())
 }
@@ -325,14 +325,14 @@ enum ResultBody<'a> {
 }
 
 /// The JSON response to a batch, while it is being built. Each result is followed by a comma.
-struct BatchResponse {
+struct BatchResponseBuilder {
     body: Vec<u8>,
     /// Accounts for `body` in the response pool.
     lease: ByteLease,
 }
 
 /// Appends to the response, and fails at [`RESPONSE_BYTES_MAX`].
-impl io::Write for BatchResponse {
+impl io::Write for BatchResponseBuilder {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if self.body.len() + bytes.len() > RESPONSE_BYTES_MAX {
             return Err(io::ErrorKind::QuotaExceeded.into());
@@ -345,8 +345,8 @@ impl io::Write for BatchResponse {
     }
 }
 
-impl BatchResponse {
-    fn push(
+impl BatchResponseBuilder {
+    fn append_result(
         &mut self,
         web: &HttpFrontend,
         pending_op: &PendingOperation,
@@ -361,7 +361,7 @@ impl BatchResponse {
                 .is_ok();
         if !fits {
             self.body.truncate(start);
-            shorten_response(&mut response, Limit::BatchAnswerBytes, |limit| {
+            omit_values_or_reject(&mut response, Limit::BatchAnswerBytes, |limit| {
                 web.host.metrics.count_rejected(limit);
             });
             serde_json::to_writer(
@@ -371,7 +371,7 @@ impl BatchResponse {
             .expect("names of fields are text");
         }
         self.body.push(b',');
-        self.lease.grow(self.body.len() - start);
+        self.lease.grow_without_waiting(self.body.len() - start);
     }
 
     fn into_response(mut self) -> Response {

@@ -25,23 +25,23 @@ use crate::{
 
 const TIMEOUT_MS: u32 = 5_000;
 const PAGE_ITEMS: u32 = 1_000;
-/// Listing stops after this many items, or after `LISTING_TIME`.
+/// Listing stops after this many items, or after `LISTING_TIME_MAX`.
 const LISTED_ITEMS_MAX: usize = 5_000;
-const LISTING_TIME: Duration = Duration::from_secs(2);
+const LISTING_TIME_MAX: Duration = Duration::from_secs(2);
 /// Sampling stops after this many reads, or after `READ_BYTES_MAX` bytes.
 const SAMPLED_READS_MAX: usize = 100;
 const READ_BYTES_MAX: usize = 16 << 20;
 const CONCURRENT_READS: usize = 4;
 
 /// `/v1/buckets/NAME/size`: the keys, items and bytes of a bucket, each marked as exact or approximate.
-pub(super) async fn measure(
+pub(super) async fn get_bucket_size(
     State(web): HttpState,
     name: PathParams<String>,
     headers: HeaderMap,
 ) -> Result<Json<SizeView>, HttpError> {
-    let principal = web.principal(&headers)?;
+    let principal = web.principal_from_token(&headers)?;
     let bucket = path_params(name)?;
-    let reader = BucketReader {
+    let reader = BucketSampler {
         web: &web,
         principal: &principal,
         bucket: &bucket,
@@ -54,23 +54,23 @@ pub(super) async fn measure(
     Ok(Json(SizeView::new(&BucketSample {
         listed: &listed,
         last_token: (!is_complete).then(|| last.unwrap_or(Token::new(0))),
-        sizes: &reader.sample_sizes(&listed).await?,
+        sizes: &reader.sample_item_sizes(&listed).await?,
     })))
 }
 
-struct BucketReader<'a> {
+struct BucketSampler<'a> {
     web: &'a HttpFrontend,
     principal: &'a Principal,
     bucket: &'a str,
 }
 
-impl BucketReader<'_> {
+impl BucketSampler<'_> {
     /// Returns the first items of the bucket, and whether the listing is complete.
     async fn list_first_items(&self) -> Result<(Vec<KeyItem>, bool), HttpError> {
         let mut listed = Vec::new();
         let mut cursor = Bytes::new();
         let began = Instant::now();
-        while listed.len() < LISTED_ITEMS_MAX && began.elapsed() < LISTING_TIME {
+        while listed.len() < LISTED_ITEMS_MAX && began.elapsed() < LISTING_TIME_MAX {
             let request = Request::Keys(KeysRequest {
                 bucket: self.bucket.to_owned(),
                 prefix: Bytes::new(),
@@ -93,7 +93,7 @@ impl BucketReader<'_> {
     }
 
     /// Returns the sizes of some items, which are spread evenly over `listed`.
-    async fn sample_sizes(&self, listed: &[KeyItem]) -> Result<Vec<usize>, HttpError> {
+    async fn sample_item_sizes(&self, listed: &[KeyItem]) -> Result<Vec<usize>, HttpError> {
         let count = listed.len().min(SAMPLED_READS_MAX);
         let reads = (0..count).map(|at| self.read_item_size(&listed[at * listed.len() / count]));
         let mut reads = stream::iter(reads).buffered(CONCURRENT_READS);
@@ -127,7 +127,7 @@ impl BucketReader<'_> {
         let submit = |request| host.submit_with_metric_label(Op::Admin, request, self.principal);
         let response = host
             .buffers
-            .read_with_reservation(
+            .read_with_reserved_memory(
                 &self.principal.name,
                 request,
                 expected,

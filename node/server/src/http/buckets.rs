@@ -40,7 +40,7 @@ pub(super) async fn get_bucket(
     name: PathParams<String>,
     headers: HeaderMap,
 ) -> Result<Response, HttpError> {
-    let principal = web.principal(&headers)?;
+    let principal = web.principal_from_token(&headers)?;
     let bucket = send_bucket_request(
         &web,
         &principal,
@@ -58,7 +58,7 @@ pub(super) async fn create_or_update_bucket(
     name: PathParams<String>,
     request: Request,
 ) -> Result<Response, HttpError> {
-    let principal = web.principal(request.headers())?;
+    let principal = web.principal_from_token(request.headers())?;
     let name = path_params(name)?;
     web.require_permission(&principal, AccessRight::ADMIN)?;
     let options: BucketOptions = read_json_body(&web, request).await?;
@@ -90,7 +90,7 @@ pub(super) async fn drop_bucket(
     name: PathParams<String>,
     headers: HeaderMap,
 ) -> Result<StatusCode, HttpError> {
-    let principal = web.principal(&headers)?;
+    let principal = web.principal_from_token(&headers)?;
     let request = BucketChange::Drop
         .for_bucket(path_params(name)?)
         .with_timeout(TIMEOUT_MS);
@@ -104,7 +104,7 @@ pub(super) async fn put_index(
     path: PathParams<(String, String)>,
     request: Request,
 ) -> Result<Response, HttpError> {
-    let principal = web.principal(request.headers())?;
+    let principal = web.principal_from_token(request.headers())?;
     let (bucket, name) = path_params(path)?;
     web.require_permission(&principal, AccessRight::ADMIN)?;
     let IndexBody { pointer, kind } = read_json_body(&web, request).await?;
@@ -140,7 +140,7 @@ pub(super) async fn remove_index(
     path: PathParams<(String, String)>,
     headers: HeaderMap,
 ) -> Result<StatusCode, HttpError> {
-    let principal = web.principal(&headers)?;
+    let principal = web.principal_from_token(&headers)?;
     let (bucket, name) = path_params(path)?;
     send_bucket_request(
         &web,
@@ -152,8 +152,8 @@ pub(super) async fn remove_index(
 }
 
 fn settings_match(bucket: &BucketInfo, options: &BucketOptions) -> bool {
-    let mut current = view::json(BucketView::new(bucket));
-    let requested = view::json(options);
+    let mut current = view::to_json_value(BucketView::new(bucket));
+    let requested = view::to_json_value(options);
     // The view omits these settings when they are disabled.
     current["sorted"] = bucket.sorted.into();
     current["feed_ms"] = bucket.feed_ms.into();
@@ -172,7 +172,7 @@ async fn read_json_body<T: DeserializeOwned>(
     request: Request,
 ) -> Result<T, HttpError> {
     let (head, body) = request.into_parts();
-    let principal = web.principal(&head.headers)?;
+    let principal = web.principal_from_token(&head.headers)?;
     let (body, _lease) = receive(web, &principal, &head.headers, body).await?;
     let json = if body.is_empty() { b"{}" } else { &body[..] };
     serde_json::from_slice(json)
@@ -199,5 +199,5 @@ fn bucket_response(status: StatusCode, bucket: BucketInfo) -> Response {
         version_bound: None,
         ..bucket
     };
-    (status, Json(view::json(BucketView::new(&public)))).into_response()
+    (status, Json(view::to_json_value(BucketView::new(&public)))).into_response()
 }

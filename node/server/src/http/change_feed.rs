@@ -20,7 +20,7 @@ use serde_json::json;
 use super::{
     access::access_ended_error,
     error::HttpError,
-    event_stream::send,
+    event_stream::send_with_timeout,
     headers::{EVENT_STREAM, set},
     range_query::parse_optional,
     read::{DEFAULT_PAGE_LIMIT, parse_cursor},
@@ -93,7 +93,7 @@ pub(super) async fn handle_feed_request(
             .map(|token| (header::AUTHORIZATION, token)),
     );
     let ended = web.authenticate_connection(&handle, &headers)?;
-    reject_unused_input::reject_inputs(
+    reject_unused_input::reject_first_unused_input(
         "a page of a feed",
         &[("token", !is_stream && params.token.is_some())],
     )?;
@@ -129,7 +129,7 @@ pub(super) async fn handle_feed_request(
         wait_ms: if is_stream { 0 } else { wait_ms },
         timeout_ms: parse_timeout_ms(params.timeout.as_deref())?.saturating_add(WAIT_MS_MAX),
     };
-    let principal = web.principal(&headers)?;
+    let principal = web.principal_from_token(&headers)?;
     let permit = (is_stream || wait_ms > 0)
         .then(|| web.acquire_long_poll_permit(&principal))
         .transpose()?;
@@ -169,7 +169,7 @@ pub(super) async fn handle_feed_request(
             .await;
         if outcome.is_none() {
             let text = format!("event: error\ndata: {}\n\n", access_ended_error().json());
-            send(&mut sender, text).await;
+            send_with_timeout(&mut sender, text).await;
         }
         drop(permit);
     });
@@ -218,11 +218,11 @@ async fn read_page(
     request: &FeedRequest,
 ) -> Result<FeedReply, HttpError> {
     let request = quorate_wire::Request::Feed(request.clone());
-    let principal = web.principal(headers)?;
+    let principal = web.principal_from_token(headers)?;
     let quorate_wire::Response::Feed(page) = web.send_request(request, &principal).await? else {
         return Err(HttpError::unexpected_response());
     };
-    web.principal(headers).map(|_| page)
+    web.principal_from_token(headers).map(|_| page)
 }
 
 /// Streams pages until the client disconnects or stops reading, buffering at most one. The stream ends if
@@ -276,14 +276,14 @@ async fn send_events(
             }
             Err(error) => {
                 write!(text, "event: error\ndata: {}\n\n", error.json()).ok()?;
-                return send(
+                return send_with_timeout(
                     sender,
                     web.host.buffers.charge_to_response_pool(user, text.into()),
                 )
                 .await;
             }
         }
-        send(
+        send_with_timeout(
             sender,
             web.host
                 .buffers

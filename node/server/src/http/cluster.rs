@@ -41,7 +41,8 @@ async fn authenticate_and_send(
     headers: &HeaderMap,
     request: quorate_wire::Request,
 ) -> Result<quorate_wire::Response, HttpError> {
-    web.send_request(request, &web.principal(headers)?).await
+    web.send_request(request, &web.principal_from_token(headers)?)
+        .await
 }
 
 #[derive(Serialize, JsonSchema)]
@@ -53,13 +54,13 @@ pub(super) struct StatusBody<'a> {
 }
 
 /// `/v1/status`: the output of `cluster status`, and the name of this node.
-pub(super) async fn status(State(web): HttpState, headers: HeaderMap) -> JsonResult {
+pub(super) async fn get_cluster_status(State(web): HttpState, headers: HeaderMap) -> JsonResult {
     let quorate_wire::Response::Status(reply) =
         authenticate_and_send(&web, &headers, quorate_wire::Request::Status).await?
     else {
         return Err(HttpError::unexpected_response());
     };
-    Ok(Json(view::json(StatusBody {
+    Ok(Json(view::to_json_value(StatusBody {
         status: StatusView::new(&reply),
         responded_by: &web.host.name,
     })))
@@ -86,7 +87,7 @@ pub(super) async fn get_node_addresses(
     Extension(transport): Extension<TransportSecurity>,
     headers: HeaderMap,
 ) -> JsonResult {
-    web.principal(&headers)?;
+    web.principal_from_token(&headers)?;
     let host = headers
         .get(header::HOST)
         .and_then(|host| host.to_str().ok());
@@ -113,14 +114,14 @@ pub(super) async fn get_node_addresses(
             http,
         })
     });
-    Ok(Json(view::json(NodesBody {
+    Ok(Json(view::to_json_value(NodesBody {
         site: web.host.site.clone(),
         nodes: nodes.collect(),
     })))
 }
 
 /// `/v1/repair`: reports whether the replicas agree, in the JSON of `repair --wait`. Does not start a repair.
-pub(super) async fn repair_status(State(web): HttpState, headers: HeaderMap) -> JsonResult {
+pub(super) async fn get_repair_status(State(web): HttpState, headers: HeaderMap) -> JsonResult {
     let request = MaintenanceRequest::Repair {
         bucket: None,
         start: false,
@@ -131,7 +132,7 @@ pub(super) async fn repair_status(State(web): HttpState, headers: HeaderMap) -> 
     else {
         return Err(HttpError::unexpected_response());
     };
-    Ok(Json(view::json(SyncView::new(&reply))))
+    Ok(Json(view::to_json_value(SyncView::new(&reply))))
 }
 
 /// `/v1/top`: the output of `top --once`.
@@ -142,7 +143,7 @@ pub(super) async fn get_top_activity(State(web): HttpState, headers: HeaderMap) 
     else {
         return Err(HttpError::unexpected_response());
     };
-    Ok(Json(view::json(TopView::new(&report))))
+    Ok(Json(view::to_json_value(TopView::new(&report))))
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -159,7 +160,7 @@ pub(super) async fn get_slow_requests(
     uri: Uri,
     headers: HeaderMap,
 ) -> JsonResult {
-    let principal = web.principal(&headers)?;
+    let principal = web.principal_from_token(&headers)?;
     let limit = parse_query::<SlowQuery>(&uri)?
         .limit
         .unwrap_or(DEFAULT_SLOW_LIMIT);
@@ -169,7 +170,7 @@ pub(super) async fn get_slow_requests(
     else {
         return Err(HttpError::unexpected_response());
     };
-    Ok(Json(view::json(SlowView::new(&report))))
+    Ok(Json(view::to_json_value(SlowView::new(&report))))
 }
 
 #[derive(Serialize, JsonSchema)]
@@ -182,7 +183,7 @@ pub(super) struct RingBody<'a> {
 
 /// `/v1/ring`: the output of `ring show`, the highest replica count of any bucket in this site, and the
 /// partitions that are being moved.
-pub(super) async fn ring(State(web): HttpState, headers: HeaderMap) -> JsonResult {
+pub(super) async fn get_ring(State(web): HttpState, headers: HeaderMap) -> JsonResult {
     let quorate_wire::Response::Ring(reply) =
         authenticate_and_send(&web, &headers, quorate_wire::Request::Ring).await?
     else {
@@ -200,7 +201,7 @@ pub(super) async fn ring(State(web): HttpState, headers: HeaderMap) -> JsonResul
         .flat_map(|placement| ring.replicas_per_site(*placement));
     let here = counts.filter(|(site, _)| *site == web.host.site);
     let n = here.map(|(_, count)| count).max().unwrap_or(1);
-    Ok(Json(view::json(RingBody {
+    Ok(Json(view::to_json_value(RingBody {
         ring: RingView::new(&ring, reply.state),
         n,
         moving: moving_partitions(&web.host.cluster_config(), &placements),
@@ -221,9 +222,9 @@ async fn list_buckets(
 }
 
 /// `/v1/buckets`: the output of `bucket list`.
-pub(super) async fn buckets(State(web): HttpState, headers: HeaderMap) -> JsonResult {
+pub(super) async fn get_bucket_list(State(web): HttpState, headers: HeaderMap) -> JsonResult {
     let buckets = &list_buckets(&web, &headers).await?;
-    Ok(Json(view::json(BucketsView { buckets })))
+    Ok(Json(view::to_json_value(BucketsView { buckets })))
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -247,7 +248,7 @@ pub(super) async fn explain_key_replicas(
 ) -> Result<Json<Box<RawValue>>, HttpError> {
     parse_query::<ExplainQuery>(request.uri())?;
     let target = KeyPath::from_uri(request.uri(), "/v1/explain/")?;
-    let key = target.key_name()?;
+    let key = target.require_key_and_sort_key()?;
     let explain = quorate_wire::Request::Explain(ExplainRequest {
         bucket: target.bucket.clone(),
         key: key.key.clone(),
@@ -278,7 +279,7 @@ pub(super) async fn get_ring_transfers(State(web): HttpState, headers: HeaderMap
     else {
         return Err(HttpError::unexpected_response());
     };
-    Ok(Json(view::json(TransfersBody {
+    Ok(Json(view::to_json_value(TransfersBody {
         transfers: TransfersView::new(&response),
         staged: &response.staged,
     })))
@@ -291,5 +292,5 @@ pub(super) async fn get_ring_plan(State(web): HttpState, headers: HeaderMap) -> 
     else {
         return Err(HttpError::unexpected_response());
     };
-    Ok(Json(view::json(PlanView::new(&plan))))
+    Ok(Json(view::to_json_value(PlanView::new(&plan))))
 }

@@ -12,7 +12,7 @@ use super::{error::HttpError, headers::set};
 
 const METHODS: &str = "GET, HEAD, PUT, POST, PATCH, DELETE";
 /// For how many seconds a browser may reuse a preflight response. This is Chromium's maximum.
-const PREFLIGHT_SECONDS: &str = "7200";
+const PREFLIGHT_MAX_AGE_SECONDS: &str = "7200";
 
 /// Where a request comes from, according to its header `Origin`.
 pub(super) enum Origin {
@@ -52,7 +52,7 @@ impl Origin {
         set(
             &mut headers,
             header::ACCESS_CONTROL_MAX_AGE,
-            PREFLIGHT_SECONDS,
+            PREFLIGHT_MAX_AGE_SECONDS,
         );
         if let Some(names) = request_headers.get(header::ACCESS_CONTROL_REQUEST_HEADERS) {
             headers.insert(header::ACCESS_CONTROL_ALLOW_HEADERS, names.clone());

@@ -10,8 +10,8 @@ use axum::{
     routing::get,
 };
 
-const HTML: &str = "text/html; charset=utf-8";
-const CSS: &str = "text/css; charset=utf-8";
+const HTML_CONTENT_TYPE: &str = "text/html; charset=utf-8";
+const CSS_CONTENT_TYPE: &str = "text/css; charset=utf-8";
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
 /// Expands to the URL path, content type and source text of one dashboard script.
@@ -27,10 +27,10 @@ macro_rules! script {
 
 /// The URL path, content type and content of every file of the dashboard.
 const FILES: [(&str, &str, &str); 16] = [
-    ("/", HTML, include_str!("dashboard/index.html")),
+    ("/", HTML_CONTENT_TYPE, include_str!("dashboard/index.html")),
     (
         "/dashboard/style.css",
-        CSS,
+        CSS_CONTENT_TYPE,
         include_str!("dashboard/style.css"),
     ),
     script!("activity.js"),

@@ -27,7 +27,7 @@ use crate::{access::ConnectionHandle, host::Host};
 
 /// The number of events that may wait to be sent to one HTTP client.
 const QUEUED_EVENTS_MAX: usize = 16;
-const KEEP_ALIVE: &str = ": still here\n\n";
+const KEEP_ALIVE_COMMENT: &str = ": still here\n\n";
 /// The interval between keep-alive comments in the event stream.
 const KEEP_ALIVE_EVERY: Duration = Duration::from_secs(5);
 /// How long the stream pauses before it fetches new events, so that rapid repeats arrive as one entry.
@@ -40,7 +40,7 @@ pub(super) async fn authorize(
     web: &HttpFrontend,
     headers: &HeaderMap,
 ) -> Result<Principal, HttpError> {
-    let principal = web.principal(headers)?;
+    let principal = web.principal_from_token(headers)?;
     web.send_request(quorate_wire::Request::Ring, &principal)
         .await
         .map(|_| principal)
@@ -106,7 +106,7 @@ async fn send_events(
     mut after: u64,
 ) -> Option<()> {
     let mut changes = host.recent_events.subscribe();
-    send(&mut sender, "retry: 1000\n\n".to_owned()).await?;
+    send_with_timeout(&mut sender, "retry: 1000\n\n".to_owned()).await?;
     loop {
         changes.mark_unchanged();
         for entry in host.recent_events.events_after(after) {
@@ -115,19 +115,19 @@ async fn send_events(
             let text = if may_see_event(host, principal, &entry.json) {
                 format!("id: {after}\ndata: {}\n\n", entry.json)
             } else {
-                KEEP_ALIVE.to_owned()
+                KEEP_ALIVE_COMMENT.to_owned()
             };
-            send(&mut sender, text).await?;
+            send_with_timeout(&mut sender, text).await?;
         }
         sleep(COALESCE_DELAY).await;
         while timeout(KEEP_ALIVE_EVERY, changes.changed()).await.is_err() {
-            send(&mut sender, KEEP_ALIVE).await?;
+            send_with_timeout(&mut sender, KEEP_ALIVE_COMMENT).await?;
         }
     }
 }
 
 /// Sends text on an event stream. Returns `None` if the client has disconnected or stopped reading.
-pub(super) async fn send(
+pub(super) async fn send_with_timeout(
     sender: &mut Sender<Bytes, Infallible>,
     text: impl Into<Bytes>,
 ) -> Option<()> {

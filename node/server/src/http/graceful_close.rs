@@ -20,7 +20,7 @@ use crate::access::ConnectionHandle;
 pub(super) const IN_FLIGHT_GRACE: Duration = Duration::from_millis(100);
 /// How long a closing connection reads and discards input. Closing a socket with unread bytes resets the
 /// connection, and the client may lose its response.
-const LINGER: Duration = Duration::from_secs(2);
+const DISCARD_INPUT_TIME: Duration = Duration::from_secs(2);
 
 /// Closes a connection after sending `rejection`, which is `None` if the last response announced the close.
 pub(super) async fn close<S: AsyncRead + AsyncWrite + Unpin>(
@@ -32,7 +32,7 @@ pub(super) async fn close<S: AsyncRead + AsyncWrite + Unpin>(
     let closing = async {
         if let Some(limit) = rejection {
             stream
-                .write_all(rejection_text(limit, handle, web).as_bytes())
+                .write_all(raw_rejection_response(limit, handle, web).as_bytes())
                 .await?;
             stream.shutdown().await?;
         }
@@ -43,10 +43,10 @@ pub(super) async fn close<S: AsyncRead + AsyncWrite + Unpin>(
         copy(stream, &mut sink()).await
     };
     // Ignore the result: the client has either finished sending or run out of time.
-    let _: Result<io::Result<u64>, _> = timeout(LINGER, closing).await;
+    let _: Result<io::Result<u64>, _> = timeout(DISCARD_INPUT_TIME, closing).await;
 }
 
-fn rejection_text(limit: Limit, handle: &ConnectionHandle, web: &HttpFrontend) -> String {
+fn raw_rejection_response(limit: Limit, handle: &ConnectionHandle, web: &HttpFrontend) -> String {
     // A browser may read this much later, on a preopened connection. It retries after 408, whereas any other
     // status would close an `EventSource` permanently. Probes and proxies also expect 408 on a connection
     // that they never used.

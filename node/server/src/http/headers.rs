@@ -21,11 +21,11 @@ pub(super) const WRITE_RESENT: HeaderName = HeaderName::from_static("x-quorate-r
 pub(super) const CLUSTER_TIME: HeaderName = HeaderName::from_static("x-quorate-time");
 /// In a response, the node's site. In a request, the only site that may serve it.
 pub(super) const SITE: HeaderName = HeaderName::from_static("x-quorate-site");
-const SIBLINGS: HeaderName = HeaderName::from_static("x-quorate-siblings");
-const CONFLICTS: HeaderName = HeaderName::from_static("x-quorate-conflicts");
+const SIBLING_COUNT: HeaderName = HeaderName::from_static("x-quorate-siblings");
+const CONFLICT_COUNT: HeaderName = HeaderName::from_static("x-quorate-conflicts");
 pub(super) const ACCEPT_PATCH: HeaderName = HeaderName::from_static("accept-patch");
 
-const VERSION: HeaderName = HeaderName::from_static("x-quorate-version");
+const STRONG_KEY_VERSION: HeaderName = HeaderName::from_static("x-quorate-version");
 
 pub(super) fn set(headers: &mut HeaderMap, name: HeaderName, value: &str) {
     if let Ok(value) = HeaderValue::from_str(value) {
@@ -65,19 +65,19 @@ pub(super) fn set_context(headers: &mut HeaderMap, context: &Context) {
 /// Sets the headers that count the live values and the document fields with conflicts.
 pub(super) fn set_sibling_count(headers: &mut HeaderMap, versions: &[Version]) {
     let values = versions.iter().filter(|version| !version.tombstone);
-    set(headers, SIBLINGS, &values.count().to_string());
+    set(headers, SIBLING_COUNT, &values.count().to_string());
     if let Some(document) = versions
         .iter()
         .find(|version| !version.conflicts.is_empty())
     {
         let count = document.conflicts.len() + document.omitted_conflicts as usize;
-        headers.insert(CONFLICTS, count.into());
+        headers.insert(CONFLICT_COUNT, count.into());
     }
 }
 
 /// Sets the header with the version number of a key in a strong bucket.
-pub(super) fn set_version(headers: &mut HeaderMap, version: Option<u64>) {
+pub(super) fn set_strong_key_version(headers: &mut HeaderMap, version: Option<u64>) {
     if let Some(version) = version {
-        set(headers, VERSION, &version.to_string());
+        set(headers, STRONG_KEY_VERSION, &version.to_string());
     }
 }

@@ -69,7 +69,7 @@ impl HttpFrontend {
                     ) =>
                 {
                     sleep(BACKOFF).await;
-                    let pool = self.large_responses.user_share(&from.name);
+                    let pool = self.large_responses.sub_pool_for_user(&from.name);
                     let reserve = timeout(left(), pool.reserve(LARGE_RESPONSE_BYTES));
                     memory = self
                         .stop

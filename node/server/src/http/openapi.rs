@@ -30,14 +30,17 @@ use crate::view::{
     top_and_slow::{SlowView, TopView},
 };
 
-const JSON: &str = "application/json";
-const TEXT: &str = "text/plain";
+const JSON_CONTENT_TYPE: &str = "application/json";
+const TEXT_CONTENT_TYPE: &str = "text/plain";
 const EVENT_STREAM: &str = "text/event-stream";
 const KEY_PATH: &str = "/kv/{bucket}/{key}";
 
 pub(super) async fn serve_document() -> impl IntoResponse {
-    static TEXT: LazyLock<String> = LazyLock::new(|| build_document().to_string());
-    ([(header::CONTENT_TYPE, JSON)], TEXT.as_str())
+    static TEXT_CONTENT_TYPE: LazyLock<String> = LazyLock::new(|| build_document().to_string());
+    (
+        [(header::CONTENT_TYPE, JSON_CONTENT_TYPE)],
+        TEXT_CONTENT_TYPE.as_str(),
+    )
 }
 
 fn build_document() -> Value {
@@ -94,7 +97,7 @@ fn add_key_operations(api: &mut ApiBuilder) {
             "The response must be at least as recent as this context",
         )
         .header_param("X-Quorate-Expect", "`one` to get 412 instead of siblings")
-        .response(
+        .with_response(
             200,
             "The value; as JSON if `Accept` prefers that",
             "*/*",
@@ -102,13 +105,13 @@ fn add_key_operations(api: &mut ApiBuilder) {
         )
         .with_context_headers()
         .json_response::<ReadView<'_>>(300, "The key has siblings")
-        .response(300, "The key has siblings", "multipart/mixed", json!({}))
+        .with_response(300, "The key has siblings", "multipart/mixed", json!({}))
         .with_context_headers()
         .empty_response(304, "Nothing has changed")
-        .response(
+        .with_response(
             404,
             "The key or the bucket does not exist",
-            JSON,
+            JSON_CONTENT_TYPE,
             json!({ "anyOf": [read, error] }),
         )
         .json_response::<ReadView<'_>>(412, "The key has siblings, and one value was expected");
@@ -126,7 +129,7 @@ fn add_key_operations(api: &mut ApiBuilder) {
         let write = api
             .add_operation(method, KEY_PATH, id, summary)
             .query_params::<WriteQuery>()
-            .without_params(unused)
+            .remove_query_params(unused)
             .header_param(
                 "X-Quorate-Context",
                 "The causal context from a read; the write replaces the values that were read",
@@ -171,10 +174,10 @@ fn add_key_operations(api: &mut ApiBuilder) {
          syncs",
     )
     .request_body::<BatchBody>()
-    .response(
+    .with_response(
         200,
         "The results, in the order of the operations",
-        JSON,
+        JSON_CONTENT_TYPE,
         results,
     );
 }
@@ -200,7 +203,7 @@ fn add_paged_operations(api: &mut ApiBuilder) {
         "Finds keys in an index",
     )
     .query_params::<Parameters>()
-    .without_params(&["wait"])
+    .remove_query_params(&["wait"])
     .json_response::<PageView<'_>>(200, "A page");
     api.add_operation(
         "get",
@@ -210,7 +213,7 @@ fn add_paged_operations(api: &mut ApiBuilder) {
     )
     .query_params::<FeedParameters>()
     .json_response::<FeedView<'_>>(200, "A page")
-    .response(
+    .with_response(
         200,
         "A page, or a stream if `Accept` asks for one",
         EVENT_STREAM,
@@ -220,11 +223,11 @@ fn add_paged_operations(api: &mut ApiBuilder) {
 }
 
 fn add_bucket_operations(api: &mut ApiBuilder) {
-    const BUCKET: &str = "/v1/buckets/{bucket}";
-    const INDEX: &str = "/v1/buckets/{bucket}/indexes/{index}";
+    const BUCKET_PATH: &str = "/v1/buckets/{bucket}";
+    const INDEX_PATH: &str = "/v1/buckets/{bucket}/indexes/{index}";
     api.add_operation("get", "/v1/buckets", "buckets", "Lists the buckets")
         .json_response::<BucketsView<'_>>(200, "All buckets");
-    api.add_operation("get", BUCKET, "bucket", "Shows a bucket")
+    api.add_operation("get", BUCKET_PATH, "bucket", "Shows a bucket")
         .json_response::<BucketView<'_>>(200, "Its settings");
     api.add_operation(
         "get",
@@ -235,7 +238,7 @@ fn add_bucket_operations(api: &mut ApiBuilder) {
     .json_response::<SizeView>(200, "Its keys, items and bytes");
     api.add_operation(
         "put",
-        BUCKET,
+        BUCKET_PATH,
         "put_bucket",
         "Creates a bucket, or changes its settings (role `admin`)",
     )
@@ -245,20 +248,25 @@ fn add_bucket_operations(api: &mut ApiBuilder) {
     .error_responses(&[409]);
     api.add_operation(
         "delete",
-        BUCKET,
+        BUCKET_PATH,
         "drop_bucket",
         "Drops a bucket and all its keys (role `admin`)",
     )
     .empty_response(204, "The bucket was dropped")
     .error_responses(&[409]);
-    api.add_operation("put", INDEX, "put_index", "Creates an index (role `admin`)")
-        .request_body::<IndexBody>()
-        .json_response::<BucketView<'_>>(200, "An identical index already existed")
-        .json_response::<BucketView<'_>>(201, "The index build has started")
-        .error_responses(&[409]);
+    api.add_operation(
+        "put",
+        INDEX_PATH,
+        "put_index",
+        "Creates an index (role `admin`)",
+    )
+    .request_body::<IndexBody>()
+    .json_response::<BucketView<'_>>(200, "An identical index already existed")
+    .json_response::<BucketView<'_>>(201, "The index build has started")
+    .error_responses(&[409]);
     api.add_operation(
         "delete",
-        INDEX,
+        INDEX_PATH,
         "drop_index",
         "Drops an index (role `admin`)",
     )
@@ -320,22 +328,27 @@ fn add_cluster_operations(api: &mut ApiBuilder) {
         &json!({ "type": "array", "items": { "type": "object" } }),
     );
     api.add_operation("get", "/v1/events", "events", "Lists the latest events")
-        .response(200, "The events, oldest first", JSON, events);
+        .with_response(200, "The events, oldest first", JSON_CONTENT_TYPE, events);
     api.add_operation("get", "/events", "event_stream", "Streams the events")
-        .response(200, "Server-sent events", EVENT_STREAM, json!({}));
+        .with_response(200, "Server-sent events", EVENT_STREAM, json!({}));
     for (path, id, summary, kind) in [
-        ("/health/live", "live", "The process is running", TEXT),
+        (
+            "/health/live",
+            "live",
+            "The process is running",
+            TEXT_CONTENT_TYPE,
+        ),
         (
             "/health/ready",
             "ready",
             "The node is ready; with `?admitted`, it is also staged or in the ring",
-            TEXT,
+            TEXT_CONTENT_TYPE,
         ),
         (
             "/health/quorum",
             "quorum",
             "The node is ready and can reach a majority",
-            TEXT,
+            TEXT_CONTENT_TYPE,
         ),
         (
             "/metrics",
@@ -343,16 +356,21 @@ fn add_cluster_operations(api: &mut ApiBuilder) {
             "The metrics, for Prometheus",
             METRICS_CONTENT_TYPE,
         ),
-        ("/openapi.json", "openapi", "This document", JSON),
+        (
+            "/openapi.json",
+            "openapi",
+            "This document",
+            JSON_CONTENT_TYPE,
+        ),
     ] {
         let open = api.add_operation("get", path, id, summary);
         open.json["security"] = json!([]);
         open.json["responses"] = json!({});
         let open = open
-            .response(200, summary, kind, json!({}))
+            .with_response(200, summary, kind, json!({}))
             .error_responses(&[400]);
         if matches!(id, "ready" | "quorum") {
-            open.response(503, "It does not", TEXT, json!({}));
+            open.with_response(503, "It does not", TEXT_CONTENT_TYPE, json!({}));
         }
     }
 }
@@ -425,11 +443,11 @@ impl OperationBuilder<'_> {
             self.add_parameter(json!({ "name": name, "in": "query", "schema": schema }));
         }
         // This document describes the key as a path parameter only.
-        self.without_params(&["key"])
+        self.remove_query_params(&["key"])
     }
 
     /// Removes the query parameters that this operation rejects.
-    fn without_params(self, names: &[&str]) -> Self {
+    fn remove_query_params(self, names: &[&str]) -> Self {
         if let Some(all) = self.json["parameters"].as_array_mut() {
             all.retain(|parameter| {
                 parameter["in"] != "query" || names.iter().all(|name| parameter["name"] != *name)
@@ -448,7 +466,7 @@ impl OperationBuilder<'_> {
 
     fn request_body<T: JsonSchema>(self) -> Self {
         self.json["requestBody"] =
-            json!({ "content": { JSON: { "schema": inline_schema::<T>() } } });
+            json!({ "content": { JSON_CONTENT_TYPE: { "schema": inline_schema::<T>() } } });
         self.error_responses(&[408, 413])
     }
 
@@ -458,14 +476,14 @@ impl OperationBuilder<'_> {
         self
     }
 
-    fn response(self, status: u16, description: &str, kind: &str, schema: Value) -> Self {
+    fn with_response(self, status: u16, description: &str, kind: &str, schema: Value) -> Self {
         self.json["responses"][status.to_string()]["content"][kind]["schema"] = schema;
         self.empty_response(status, description)
     }
 
     fn json_response<T: JsonSchema>(self, status: u16, description: &str) -> Self {
         let schema = self.response_schemas.subschema_for::<T>();
-        self.response(status, description, JSON, schema.into())
+        self.with_response(status, description, JSON_CONTENT_TYPE, schema.into())
     }
 
     /// Adds the context, sibling and version headers to the response that was described last.
@@ -498,7 +516,7 @@ impl OperationBuilder<'_> {
                 421 => "The node is not in the site that `X-Quorate-Site` names",
                 _ => "Too few replicas responded, or the node is overloaded",
             };
-            operation.response(status, description, JSON, error_schema())
+            operation.with_response(status, description, JSON_CONTENT_TYPE, error_schema())
         })
     }
 }

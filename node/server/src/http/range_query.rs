@@ -19,7 +19,7 @@ use super::{
     read::{DEFAULT_PAGE_LIMIT, parse_cursor},
     reject_unused_input, reverse_proxy,
     shared_state::{HttpFrontend, HttpState},
-    url_params::{KeyPath, param_bytes, parse_query, parse_timeout_ms, parse_wait},
+    url_params::{KeyPath, parse_query, parse_timeout_ms, parse_wait, query_param_bytes},
 };
 use crate::view::data::ItemView;
 
@@ -91,9 +91,9 @@ pub(super) async fn query_index(
     State(web): HttpState,
     request: Request,
 ) -> Result<Response, HttpError> {
-    reject_unused_input::reject_inputs(
+    reject_unused_input::reject_first_unused_input(
         "an index",
-        &[("key", param_bytes(request.uri(), "key")?.is_some())],
+        &[("key", query_param_bytes(request.uri(), "key")?.is_some())],
     )?;
     let target = KeyPath::from_uri(request.uri(), "/index/")?;
     let name = target
@@ -109,7 +109,7 @@ async fn run_query(
     source: QuerySource,
     request: Request,
 ) -> Result<Response, HttpError> {
-    let principal = web.principal(request.headers())?;
+    let principal = web.principal_from_token(request.headers())?;
     let params: Parameters = parse_query(request.uri())?;
     let query = QueryRequest {
         bucket,
@@ -126,7 +126,7 @@ async fn run_query(
     };
     let headers = request.headers();
     let is_of_items = matches!(source, QuerySource::Items(_));
-    reject_unused_input::reject_inputs(
+    reject_unused_input::reject_first_unused_input(
         "an index",
         &[("wait", !is_of_items && !params.wait.is_empty())],
     )?;
@@ -143,7 +143,7 @@ async fn run_query(
             let unless = parse_optional("If-None-Match", tag.unwrap_or("0"))?.unwrap_or(0);
             let timeout_ms = query.timeout_ms;
             web.long_poll(
-                || web.principal(headers),
+                || web.principal_from_token(headers),
                 WatchedRead::Items { query, unless },
                 parse_wait(wait)?.min(wait_max),
                 timeout_ms,
@@ -180,14 +180,14 @@ async fn run_query(
 }
 
 fn parse_range(uri: &axum::http::Uri, skipped: bool) -> Result<QueryRange, HttpError> {
-    let prefix = param_bytes(uri, "prefix")?;
-    let from = param_bytes(uri, "from")?;
-    let to = param_bytes(uri, "to")?;
+    let prefix = query_param_bytes(uri, "prefix")?;
+    let from = query_param_bytes(uri, "from")?;
+    let to = query_param_bytes(uri, "to")?;
     let given = |bound: &Bytes| !bound.is_empty();
     // An empty `eq` without other bounds matches the empty term. Ignoring it would match everything.
     let is_alone = ![&prefix, &from, &to].into_iter().flatten().any(given);
     Ok(QueryRange {
-        eq: param_bytes(uri, "eq")?.filter(|eq| is_alone || given(eq)),
+        eq: query_param_bytes(uri, "eq")?.filter(|eq| is_alone || given(eq)),
         prefix: prefix.filter(given),
         from: from.filter(given),
         to: to.filter(given),

@@ -23,7 +23,8 @@ use super::{
     content_negotiation::ResponseFormat,
     error::HttpError,
     headers::{
-        CAUSAL_CONTEXT, OP_ID, if_none_match_etag, set, set_context, set_sibling_count, set_version,
+        CAUSAL_CONTEXT, OP_ID, if_none_match_etag, set, set_context, set_sibling_count,
+        set_strong_key_version,
     },
     reverse_proxy,
     shared_state::HttpFrontend,
@@ -78,7 +79,7 @@ pub(super) async fn get(
     request: Request,
 ) -> Result<Response, HttpError> {
     let query: GetQuery = parse_query(request.uri())?;
-    let key = target.key_name()?;
+    let key = target.require_key_and_sort_key()?;
     let headers = request.headers();
     let get = build_get_request(&target, &query, parse_context_headers(headers)?)?;
     let unless = if_none_match_etag(headers).and_then(|tag| tag.map(parse_context).transpose());
@@ -93,7 +94,7 @@ pub(super) async fn get(
             let unless = unless?;
             let timeout_ms = get.timeout_ms;
             web.long_poll(
-                || web.principal(headers),
+                || web.principal_from_token(headers),
                 WatchedRead::Key { get, unless },
                 parse_wait(wait)?.min(wait_max),
                 timeout_ms,
@@ -126,7 +127,7 @@ pub(super) async fn get(
     let replicas = format!("{}/{}", got.responded, got.contacted);
     set(headers, REPLICAS_HEADER, &replicas);
     set_sibling_count(headers, &got.siblings);
-    set_version(headers, got.version);
+    set_strong_key_version(headers, got.version);
     if let Some(context) = &got.context.map(Context::from_bytes) {
         set_context(headers, context);
     }
@@ -149,7 +150,7 @@ fn build_get_request(
     query: &GetQuery,
     session_contexts: Vec<Bytes>,
 ) -> Result<GetRequest, HttpError> {
-    let name = target.key_name()?;
+    let name = target.require_key_and_sort_key()?;
     Ok(GetRequest {
         bucket: target.bucket.clone(),
         key: name.key,
@@ -276,7 +277,7 @@ fn keys_page_json(bucket: &str, reply: &KeysReply) -> Value {
         .iter()
         .map(|item| NameView::from_key_and_sort(&item.key, &item.sort));
     let cursor = reply.cursor.clone().map(Cursor::from_bytes);
-    view::json(KeysPage {
+    view::to_json_value(KeysPage {
         bucket,
         items: items.collect(),
         cursor: cursor.map(|cursor| cursor.to_text()),

@@ -17,7 +17,10 @@ use super::{error::HttpError, url_params::parse_query};
 const EMPTY_BODY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Fails for the first `(name, is_unused)` pair that is unused. `operation` starts the error message.
-pub(super) fn reject_inputs(operation: &str, inputs: &[(&str, bool)]) -> Result<(), ErrorBody> {
+pub(super) fn reject_first_unused_input(
+    operation: &str,
+    inputs: &[(&str, bool)],
+) -> Result<(), ErrorBody> {
     let Some((name, _)) = inputs.iter().find(|(_, is_unused)| *is_unused) else {
         return Ok(());
     };
@@ -36,7 +39,7 @@ pub(super) async fn reject_params(request: Request) -> Result<Request, HttpError
 }
 
 /// Rejects the body of a `GET`, `HEAD` or `DELETE`.
-pub(super) async fn reject_body(request: Request) -> Result<Request, HttpError> {
+pub(super) async fn reject_get_or_delete_body(request: Request) -> Result<Request, HttpError> {
     if matches!(
         *request.method(),
         Method::GET | Method::HEAD | Method::DELETE
@@ -50,6 +53,6 @@ pub(super) async fn reject_body(request: Request) -> Result<Request, HttpError> 
 pub(super) async fn reject_any_body(mut request: Request) -> Result<Request, HttpError> {
     let body: Body = std::mem::take(request.body_mut());
     let read = timeout(EMPTY_BODY_TIMEOUT, to_bytes(body, 0)).await;
-    reject_inputs("a read or delete", &[("body", !matches!(read, Ok(Ok(_))))])?;
+    reject_first_unused_input("a read or delete", &[("body", !matches!(read, Ok(Ok(_))))])?;
     Ok(request)
 }

@@ -15,7 +15,7 @@ use tokio::{task::yield_now, time::timeout};
 use super::{error::HttpError, shared_state::HttpFrontend};
 use crate::{
     memory::pool::{ByteLease, SMALL_LEASE_BYTES},
-    net::buffer_pools::{MEMORY_WAIT, reject_for_memory},
+    net::buffer_pools::{MEMORY_WAIT_TIMEOUT, reject_for_memory},
 };
 
 /// The maximum size of a request body, which equals the maximum size of a value.
@@ -42,7 +42,7 @@ pub(super) async fn receive(
     if length > BODY_BYTES_MAX {
         return Err(too_long_error());
     }
-    let pool = web.host.buffers.requests.user_share(&principal.name);
+    let pool = web.host.buffers.requests.sub_pool_for_user(&principal.name);
     let received = timeout(
         BODY_TIMEOUT,
         read_within_limits(web, pool.reserve_without_waiting(0), body, length),
@@ -83,7 +83,7 @@ async fn read_within_limits(
         }
         let arrived = buffer.len() + data.len();
         if SMALL_LEASE_BYTES < arrived {
-            timeout(MEMORY_WAIT, lease.grow_to_cover(arrived, length))
+            timeout(MEMORY_WAIT_TIMEOUT, lease.grow_to_cover(arrived, length))
                 .await
                 .map_err(reject)?;
         }
@@ -92,7 +92,7 @@ async fn read_within_limits(
         }
         buffer.extend_from_slice(&data);
     }
-    lease.grow(buffer.len().saturating_sub(lease.bytes()));
+    lease.grow_without_waiting(buffer.len().saturating_sub(lease.bytes()));
     Ok((buffer.into(), lease))
 }
 
@@ -102,7 +102,7 @@ async fn read_within_limits(
 /// does not reveal that its connection is closed. The next poll of the sockets does, and the connection then
 /// drops this future. A separate task waits for that poll, because the current task is also woken by chunks
 /// of its body.
-pub(super) async fn detect_disconnect(web: &HttpFrontend) {
+pub(super) async fn stop_if_client_disconnected(web: &HttpFrontend) {
     // Ignore a join error, which only means that the node is stopping.
     let _ = web.tasks.spawn(yield_now()).await;
 }

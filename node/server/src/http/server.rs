@@ -32,7 +32,7 @@ use tokio_util::either::Either;
 use super::{
     graceful_close::{IN_FLIGHT_GRACE, close},
     shared_state::HttpFrontend,
-    write_timeout::WriteTimeout,
+    write_timeout::WriteTimeoutStream,
 };
 use crate::{
     access::{ConnectionHandle, Port, plaintext_policy::TransportSecurity},
@@ -111,7 +111,11 @@ fn detach_head_from_read_buffer(request: &mut Request<Incoming>) {
 
 impl HttpServer {
     fn spawn_connection(self: Arc<Self>, stream: TcpStream, address: SocketAddr) {
-        let handle = self.web.host.connections.admit(Port::Http, address);
+        let handle = self
+            .web
+            .host
+            .connections
+            .register_connection(Port::Http, address);
         self.web
             .tasks
             .clone()
@@ -204,7 +208,7 @@ impl HttpServer {
         transport: TransportSecurity,
         handle: &Arc<ConnectionHandle>,
     ) {
-        let mut stream = WriteTimeout::new(stream, WRITE_TIMEOUT, handle.clone());
+        let mut stream = WriteTimeoutStream::new(stream, WRITE_TIMEOUT, handle.clone());
         let rejection = self.serve_requests(&mut stream, transport, handle).await;
         close(&mut stream, rejection, handle, &self.web).await;
     }

@@ -20,7 +20,7 @@ use crate::{
     host::{Host, submit_request::PendingResponse},
     memory::pool::{BytePool, FairSemaphore, Permit},
     net::{
-        advertised_address::OwnAddress,
+        advertised_address::ClientFacingAddress,
         buffer_pools::{overloaded_error, queueing_timeout_ms},
     },
 };
@@ -39,7 +39,7 @@ pub(crate) struct HttpSettings {
     /// The origins whose pages may use this node.
     pub(crate) origins: Vec<String>,
     pub(crate) plaintext: PlaintextPolicy,
-    pub(crate) address: OwnAddress,
+    pub(crate) address: ClientFacingAddress,
 }
 
 /// The node, and the limits of its HTTP interface.
@@ -64,7 +64,9 @@ impl HttpFrontend {
         stop: CancellationToken,
     ) -> Self {
         Self {
-            waiter_permits: FairSemaphore::new(host.connections.limits.http_waiters_max()),
+            waiter_permits: FairSemaphore::new(
+                host.connections.limits.http_polls_and_streams_max(),
+            ),
             in_flight: FairSemaphore::new(
                 host.buffers.budget.core_limits().requests_max / REQUEST_SHARE_DIVISOR,
             ),
@@ -93,7 +95,7 @@ impl HttpFrontend {
         if self
             .host
             .connections
-            .lacks_memory(self.waiter_permits.permits_held_by(&from.name))
+            .lacks_memory_for_more(self.waiter_permits.permits_held_by(&from.name))
         {
             return Err(self.reject_over_limit(Limit::Waiters).into());
         }

@@ -40,7 +40,7 @@ impl KeyPath {
         let key = key
             .map(|key| percent_decode(key).ok_or_else(broken))
             .transpose()?;
-        let key = match (key, param_bytes(uri, "key")?) {
+        let key = match (key, query_param_bytes(uri, "key")?) {
             (Some(_), Some(_)) => {
                 let message = "give the key in the path or as `key`, not both";
                 return Err(HttpError::bad_request(message).with_not_applied_note(None));
@@ -59,7 +59,7 @@ impl KeyPath {
     }
 
     /// Returns the key and the sort key, or an error if the path names only a bucket.
-    pub(super) fn key_name(&self) -> Result<Name, HttpError> {
+    pub(super) fn require_key_and_sort_key(&self) -> Result<Name, HttpError> {
         let name = self
             .key
             .clone()
@@ -116,11 +116,11 @@ pub(super) fn parse_timeout_ms(text: Option<&str>) -> Result<u32, HttpError> {
 
 /// The bytes of a query parameter, in which a `+` is a space. Empty if the parameter is missing.
 pub(super) fn param_bytes_or_empty(uri: &Uri, name: &str) -> Result<Bytes, HttpError> {
-    Ok(param_bytes(uri, name)?.unwrap_or_default())
+    Ok(query_param_bytes(uri, name)?.unwrap_or_default())
 }
 
 /// As [`param_bytes_or_empty`], but `None` if the parameter is missing.
-pub(super) fn param_bytes(uri: &Uri, name: &str) -> Result<Option<Bytes>, HttpError> {
+pub(super) fn query_param_bytes(uri: &Uri, name: &str) -> Result<Option<Bytes>, HttpError> {
     let mut pairs = uri.query().unwrap_or_default().split('&');
     let value = pairs.find_map(|pair| {
         // Match every spelling that `parse_query` accepts, or the parameter would be silently ignored.

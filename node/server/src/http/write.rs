@@ -1,4 +1,4 @@
-//! Handles a single HTTP write, building its [`WriteSpec`] from the method, query, headers and body.
+//! Handles a single HTTP write, building its [`UnvalidatedWrite`] from the method, query, headers and body.
 //!
 //! The causal context comes in its own header, or as the entity tag in `If-Match`, which also makes the
 //! write conditional. A client may set the id of its operation, and can then safely repeat it.
@@ -18,13 +18,13 @@ use super::{
     error::HttpError,
     headers::{
         ACCEPT_PATCH, CAUSAL_CONTEXT, KEEP_TTL, MERGE_PATCH, OP_ID, WRITE_RESENT, parse_etag, set,
-        set_context, set_sibling_count, set_version,
+        set_context, set_sibling_count, set_strong_key_version,
     },
     reject_unused_input,
-    request_body::{detect_disconnect, receive},
+    request_body::{receive, stop_if_client_disconnected},
     shared_state::{HttpFrontend, response_to_result},
     url_params::{KeyPath, parse_query, parse_sites, parse_timeout_ms},
-    write_validation::{Precondition, WriteKind, WritePayloadKind, WriteSpec},
+    write_validation::{Precondition, UnvalidatedWrite, WriteKind, WritePayloadKind},
 };
 use crate::{
     memory::pool::SMALL_LEASE_BYTES, net::buffer_pools::reserve_with_timeout, view::data::WriteView,
@@ -85,10 +85,10 @@ pub(super) async fn handle_write(
     }
     let (head, body) = request.into_parts();
     let headers = &head.headers;
-    let mut spec = WriteSpec {
+    let mut spec = UnvalidatedWrite {
         kind,
         bucket: &target.bucket,
-        name: target.key_name()?,
+        name: target.require_key_and_sort_key()?,
         value: None,
         value_field_name: "body",
         content_type: None,
@@ -129,11 +129,11 @@ fn resolve_write_kind(method: &Method, op: Option<WriteKind>) -> Result<WriteKin
     match (method, op) {
         (&Method::POST, Some(kind)) => Ok(kind),
         (&Method::DELETE, _) => {
-            reject_unused_input::reject_inputs("a delete", &[("op", op.is_some())])?;
+            reject_unused_input::reject_first_unused_input("a delete", &[("op", op.is_some())])?;
             Ok(WriteKind::Delete)
         }
         (&Method::PATCH, _) => {
-            reject_unused_input::reject_inputs("a patch", &[("op", op.is_some())])?;
+            reject_unused_input::reject_first_unused_input("a patch", &[("op", op.is_some())])?;
             Ok(WriteKind::Patch)
         }
         (_, Some(_)) => Err(HttpError::bad_request(
@@ -194,7 +194,7 @@ fn parse_precondition(
 async fn execute_write(
     web: &HttpFrontend,
     principal: &Principal,
-    spec: WriteSpec<'_>,
+    spec: UnvalidatedWrite<'_>,
 ) -> Result<Response, HttpError> {
     let bucket = spec.bucket;
     let key = spec.name.clone();
@@ -212,9 +212,11 @@ async fn execute_write(
     // This only paces writes with large responses. If the wait fails, the response is shortened instead.
     let _expected = match buffers.response_sizes.estimate(&request) {
         0..=SMALL_LEASE_BYTES => None,
-        bytes => reserve_with_timeout(&buffers.responses.user_share(&principal.name), bytes).await,
+        bytes => {
+            reserve_with_timeout(&buffers.responses.sub_pool_for_user(&principal.name), bytes).await
+        }
     };
-    detect_disconnect(web).await;
+    stop_if_client_disconnected(web).await;
     let pending = web.host.submit_request(request, principal);
     let op_id = pending.op_id().unwrap_or_default();
     let result = response_to_result(web.await_response(pending).await)
@@ -235,7 +237,7 @@ async fn execute_write(
     let json = WriteView::new(bucket, &key, &reply);
     let mut response = web.json_response(principal, &json);
     let headers = response.headers_mut();
-    set_version(headers, reply.version);
+    set_strong_key_version(headers, reply.version);
     if reply.unread_context.is_none() {
         set_sibling_count(headers, &reply.siblings);
         set_context(headers, &Context::from_bytes(reply.context));
@@ -265,7 +267,10 @@ mod tests {
     #[test]
     fn precondition_headers_parse_to_context_and_condition() {
         let got = |pairs: &[(&'static str, &str)]| {
-            parse_precondition(&headers(pairs), None).ok()?.parse().ok()
+            parse_precondition(&headers(pairs), None)
+                .ok()?
+                .parse_context_and_condition()
+                .ok()
         };
         let bytes = Some(Bytes::from_static(&[0, 1, 2]));
         assert_eq!(got(&[]), Some((None, Condition::None)));

@@ -15,20 +15,23 @@ use tokio::{
 };
 use tokio_util::sync::WaitForCancellationFutureOwned;
 
-use crate::access::{BusyGuard, ConnectionHandle};
+use crate::access::{BusyConnectionGuard, ConnectionHandle};
 
 /// A stream with a timeout for writes.
-pub(super) struct WriteTimeout<S> {
+pub(super) struct WriteTimeoutStream<S> {
     stream: S,
     max_wait: Duration,
     timer: Pin<Box<Sleep>>,
     handle: Arc<ConnectionHandle>,
     /// Set while the client accepts no data: marks the connection as busy, and watches for the user's token
     /// to become invalid, so that a slow reader cannot keep receiving after that.
-    stalled: Option<(BusyGuard, Pin<Box<WaitForCancellationFutureOwned>>)>,
+    stalled: Option<(
+        BusyConnectionGuard,
+        Pin<Box<WaitForCancellationFutureOwned>>,
+    )>,
 }
 
-impl<S> WriteTimeout<S> {
+impl<S> WriteTimeoutStream<S> {
     pub(super) fn new(stream: S, max_wait: Duration, handle: Arc<ConnectionHandle>) -> Self {
         Self {
             stream,
@@ -65,7 +68,7 @@ impl<S> WriteTimeout<S> {
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for WriteTimeout<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for WriteTimeoutStream<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -75,7 +78,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for WriteTimeout<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for WriteTimeout<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for WriteTimeoutStream<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -107,16 +110,16 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for WriteTimeout<S> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::access::{Connections, Port};
+    use crate::access::{ConnectionRegistry, Port};
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
     #[tokio::test]
     async fn write_times_out_only_while_client_does_not_read() {
         let (near, mut far) = tokio::io::duplex(4);
-        let mut near = WriteTimeout::new(
+        let mut near = WriteTimeoutStream::new(
             near,
             Duration::from_millis(1),
-            Connections::with_file_limit(1_024).admit_from_loopback(Port::Http),
+            ConnectionRegistry::with_file_limit(1_024).admit_from_loopback(Port::Http),
         );
         let error = near.write_all(b"too much for it").await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);

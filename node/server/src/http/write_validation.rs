@@ -1,8 +1,8 @@
 //! Validates the inputs of an HTTP write, and translates them into a request to the node.
 //!
-//! Single requests and batch operations both fill in a [`WriteSpec`], so they behave identically. To add a
-//! kind of write, add a variant to [`WriteKind`] and a row to [`WriteKind::properties`]. The node decides
-//! whether a bucket accepts the write.
+//! Single requests and batch operations both fill in a [`UnvalidatedWrite`], so they behave identically. To
+//! add a kind of write, add a variant to [`WriteKind`] and a row to [`WriteKind::properties`]. The node
+//! decides whether a bucket accepts the write.
 
 use bytes::Bytes;
 use quorate_client::{Context, OpId, raw};
@@ -102,7 +102,9 @@ pub(super) struct Precondition<'a> {
 
 impl Precondition<'_> {
     /// Returns the decoded context, and the condition.
-    pub(super) fn parse(&self) -> Result<(Option<Bytes>, Condition), ErrorBody> {
+    pub(super) fn parse_context_and_condition(
+        &self,
+    ) -> Result<(Option<Bytes>, Condition), ErrorBody> {
         let decode = |text| match Context::from_text(text) {
             Ok(context) => Ok(Some(context.as_bytes().clone())),
             Err(error) => Err(ErrorBody::new(ErrorCode::BadContext, error.to_string())),
@@ -130,7 +132,7 @@ impl Precondition<'_> {
 }
 
 /// The unchecked inputs of a write. `WriteQuery` describes the options.
-pub(super) struct WriteSpec<'a> {
+pub(super) struct UnvalidatedWrite<'a> {
     pub(super) kind: WriteKind,
     pub(super) bucket: &'a str,
     pub(super) name: Name,
@@ -154,16 +156,16 @@ pub(super) struct WriteSpec<'a> {
     pub(super) timeout_ms: u32,
 }
 
-impl WriteSpec<'_> {
+impl UnvalidatedWrite<'_> {
     /// Validates the inputs, and builds the request. `find_bucket` looks up a bucket by name.
     pub(super) fn into_request(
         self,
         find_bucket: impl FnOnce(&str) -> Option<Bucket>,
-    ) -> Result<NodeRequest, ErrorBody> {
+    ) -> Result<ValidatedRequest, ErrorBody> {
         self.reject_unused_inputs()?;
         let shape = self.kind.properties();
         let precondition = &self.precondition;
-        let (context, mut condition) = precondition.parse()?;
+        let (context, mut condition) = precondition.parse_context_and_condition()?;
         // In a strong bucket, a context acts as a condition, and the empty context requires the key to be
         // absent. Otherwise, a caller that has lost its context would write unconditionally.
         let has_empty_context = precondition.context == Some("") && !precondition.has_condition();
@@ -222,7 +224,7 @@ impl WriteSpec<'_> {
             ..WriteRequest::default()
         };
         let deletes = shape.operand == WritePayloadKind::Tombstone;
-        Ok(NodeRequest {
+        Ok(ValidatedRequest {
             is_conditional: condition != Condition::None || precondition.if_version.is_some(),
             needs_read: deletes && !self.blind && precondition.is_unconditional(),
             request: if deletes {
@@ -266,9 +268,9 @@ impl WriteSpec<'_> {
                 self.keeps_ttl && self.kind != WriteKind::Put,
             ),
         ];
-        reject_unused_input::reject_inputs(error_prefix, &inputs)?;
+        reject_unused_input::reject_first_unused_input(error_prefix, &inputs)?;
         if !self.precondition.is_unconditional() {
-            reject_unused_input::reject_inputs(
+            reject_unused_input::reject_first_unused_input(
                 "a delete with a context or condition",
                 &[("blind", self.blind)],
             )?;
@@ -288,7 +290,7 @@ impl WriteSpec<'_> {
 }
 
 /// A checked request to the node.
-pub(super) struct NodeRequest {
+pub(super) struct ValidatedRequest {
     pub(super) request: Request,
     /// True if a conflict has the status 412.
     pub(super) is_conditional: bool,
@@ -296,7 +298,7 @@ pub(super) struct NodeRequest {
     needs_read: bool,
 }
 
-impl NodeRequest {
+impl ValidatedRequest {
     pub(super) const fn from_get(get: GetRequest) -> Self {
         Self {
             request: Request::Get(get),

@@ -105,7 +105,7 @@ impl MemoryBudget {
     }
 
     /// The memory limit for Redis subscriptions. Like both pub/sub limits below, it comes out of the reserve.
-    pub(crate) fn subscription_bytes(self) -> usize {
+    pub(crate) fn redis_subscription_bytes(self) -> usize {
         self.capped_fraction(64, 64 * MIB)
     }
 
@@ -206,7 +206,7 @@ impl MemoryBudget {
 
 /// Returns the memory of this machine, or the limit of this process's cgroup if that is lower. `None`
 /// if the system reveals neither.
-pub(crate) fn available_memory() -> Option<u64> {
+pub(crate) fn machine_or_cgroup_memory() -> Option<u64> {
     // A sandbox may hide `/proc/meminfo`, as the packaged systemd unit does. The file still counts, because
     // some containers show their limit only there.
     #[cfg(target_os = "linux")]
@@ -215,10 +215,10 @@ pub(crate) fn available_memory() -> Option<u64> {
         .map(|info| info.ram_total());
     #[cfg(not(target_os = "linux"))]
     let physical = None;
-    available_memory_at(Path::new("/"), physical)
+    memory_limit_under_root(Path::new("/"), physical)
 }
 
-fn available_memory_at(root: &Path, physical: Option<u64>) -> Option<u64> {
+fn memory_limit_under_root(root: &Path, physical: Option<u64>) -> Option<u64> {
     let read = |path: &Path| fs::read_to_string(path).unwrap_or_default();
     let machine = read(&root.join("proc/meminfo")).lines().find_map(|line| {
         let kib = line.strip_prefix("MemTotal:")?.strip_suffix("kB")?;
@@ -287,11 +287,11 @@ mod tests {
     #[test]
     fn available_memory_is_detected_without_procfs() {
         let root = tempfile::tempdir().unwrap();
-        assert_eq!(available_memory_at(root.path(), Some(GIB)), Some(GIB));
+        assert_eq!(memory_limit_under_root(root.path(), Some(GIB)), Some(GIB));
         let group = root.path().join("sys/fs/cgroup");
         fs::create_dir_all(&group).unwrap();
         fs::write(group.join("memory.max"), "700\n").unwrap();
-        assert_eq!(available_memory_at(root.path(), Some(GIB)), Some(700));
+        assert_eq!(memory_limit_under_root(root.path(), Some(GIB)), Some(700));
     }
 
     #[test]
@@ -301,7 +301,7 @@ mod tests {
             let path = root.path().join(file);
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(path, text).unwrap();
-            available_memory_at(root.path(), None)
+            memory_limit_under_root(root.path(), None)
         };
         let groups = "4:cpu,memory:/old/node\n1:cpu:/other\n0::/new/node\n";
         assert_eq!(after("proc/self/cgroup", groups), None);

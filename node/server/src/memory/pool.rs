@@ -82,20 +82,20 @@ impl FairSemaphore {
     /// Acquires a permit, queueing behind the earlier tasks of the same user. Cancel-safe.
     pub(crate) async fn acquire(&self, user: &str) -> Permit {
         Permit {
-            _lease: self.0.user_share(user).reserve(1).await,
+            _lease: self.0.sub_pool_for_user(user).reserve(1).await,
         }
     }
 
     /// Returns a permit if the user's share has one, even if tasks wait for it.
     pub(crate) fn try_acquire(&self, user: &str) -> Option<Permit> {
-        let share = self.0.user_share(user);
+        let share = self.0.sub_pool_for_user(user);
         (!share.is_full()).then(|| Permit {
             _lease: share.reserve_without_waiting(1),
         })
     }
 
     pub(crate) fn permits_held_by(&self, user: &str) -> usize {
-        self.0.user_share(user).used()
+        self.0.sub_pool_for_user(user).used()
     }
 }
 
@@ -122,15 +122,15 @@ impl BytePool {
 
     /// Returns a user's share of this pool. If this is a sub-pool, the result is a sub-pool of the user's
     /// share of the parent.
-    pub(crate) fn user_share(self: &Arc<Self>, user: &str) -> Arc<Self> {
+    pub(crate) fn sub_pool_for_user(self: &Arc<Self>, user: &str) -> Arc<Self> {
         let mut shares = self.shares.lock().expect("a panic ends the process");
         if let Some(share) = shares.get(user).and_then(Weak::upgrade) {
             return share;
         }
         let parent = match &self.parent {
             ParentPool::None => ParentPool::UserShareOf(self.clone()),
-            ParentPool::SubPoolOf(whole) => ParentPool::SubPoolOf(whole.user_share(user)),
-            ParentPool::UserShareOf(whole) => return whole.user_share(user),
+            ParentPool::SubPoolOf(whole) => ParentPool::SubPoolOf(whole.sub_pool_for_user(user)),
+            ParentPool::UserShareOf(whole) => return whole.sub_pool_for_user(user),
         };
         if shares.len() == shares.capacity() {
             shares.retain(|_, share| share.strong_count() > 0);
@@ -167,14 +167,14 @@ impl BytePool {
     /// The bytes that count against `max`: the total, less other users' usage beyond half of the pool.
     fn bytes_against_limit(&self) -> usize {
         let (pool, own) = match &self.parent {
-            ParentPool::UserShareOf(whole) => (&**whole, self.bytes_above_half(self.used())),
+            ParentPool::UserShareOf(whole) => (&**whole, self.bytes_above_half_limit(self.used())),
             ParentPool::None | ParentPool::SubPoolOf(_) => (self, 0),
         };
         let by_others = pool.over_share_bytes.load(Ordering::Relaxed) - own;
         pool.used().saturating_sub(by_others.max(0).cast_unsigned())
     }
 
-    const fn bytes_above_half(&self, used: usize) -> isize {
+    const fn bytes_above_half_limit(&self, used: usize) -> isize {
         used.saturating_sub(self.max / 2).cast_signed()
     }
 
@@ -187,7 +187,7 @@ impl BytePool {
     }
 
     /// Returns the parent if this is a user's share, and otherwise `self`.
-    fn shared_pool(&self) -> &Self {
+    fn pool_of_all_users(&self) -> &Self {
         match &self.parent {
             ParentPool::UserShareOf(whole) => whole,
             ParentPool::None | ParentPool::SubPoolOf(_) => self,
@@ -204,7 +204,8 @@ impl BytePool {
     /// twice its size, or to three times its size including other users' usage beyond their fair share.
     pub(crate) fn is_far_over_limit(&self) -> bool {
         let pool = self.parent_of_sub_pool().unwrap_or(self);
-        2 * pool.max <= pool.bytes_against_limit() || 3 * pool.max <= pool.shared_pool().used()
+        2 * pool.max <= pool.bytes_against_limit()
+            || 3 * pool.max <= pool.pool_of_all_users().used()
     }
 
     /// True if a task waits for bytes.
@@ -228,7 +229,7 @@ impl BytePool {
         let turn = self.wait_queue.acquire().await;
         loop {
             // Register before the check, so that no release is missed.
-            let freed = self.shared_pool().freed.notified();
+            let freed = self.pool_of_all_users().freed.notified();
             if self.bytes_against_limit() < self.max {
                 return turn;
             }
@@ -240,7 +241,7 @@ impl BytePool {
     pub(crate) fn reserve_without_waiting(self: &Arc<Self>, bytes: usize) -> ByteLease {
         let pool = self.clone();
         let mut lease = ByteLease { pool, bytes: 0 };
-        lease.grow(bytes);
+        lease.grow_without_waiting(bytes);
         lease
     }
 
@@ -261,8 +262,8 @@ impl BytePool {
             ParentPool::None => {}
             ParentPool::SubPoolOf(whole) => whole.adjust_used(change),
             ParentPool::UserShareOf(whole) => {
-                let borrowed = self.bytes_above_half(before.wrapping_add_signed(change))
-                    - self.bytes_above_half(before);
+                let borrowed = self.bytes_above_half_limit(before.wrapping_add_signed(change))
+                    - self.bytes_above_half_limit(before);
                 if borrowed != 0 {
                     whole.over_share_bytes.fetch_add(borrowed, Ordering::SeqCst);
                 }
@@ -282,7 +283,7 @@ impl ByteLease {
     }
 
     /// Takes further bytes without waiting.
-    pub(crate) fn grow(&mut self, bytes: usize) {
+    pub(crate) fn grow_without_waiting(&mut self, bytes: usize) {
         self.bytes += bytes;
         self.pool.adjust_used(bytes.cast_signed());
     }
@@ -303,7 +304,7 @@ impl ByteLease {
         let more = arrived.saturating_sub(self.bytes);
         let has_capacity = more == 0 || self.pool.bytes_against_limit() + more < self.pool.max / 2;
         if has_capacity {
-            self.grow(more);
+            self.grow_without_waiting(more);
         }
         has_capacity
     }
@@ -314,7 +315,7 @@ impl ByteLease {
         let has_capacity = |pool: &BytePool| pool.bytes_against_limit() < pool.max + self.bytes;
         let may_grow = is_small || self.pool.self_and_parent().all(has_capacity);
         if may_grow {
-            self.grow(bytes);
+            self.grow_without_waiting(bytes);
         }
         may_grow
     }
@@ -387,7 +388,7 @@ mod tests {
             (first.len(), second.len(), take_all("third").len()),
             (8, 4, 0)
         );
-        let share = permits.0.user_share("first");
+        let share = permits.0.sub_pool_for_user("first");
         let mut waiting = pin!(share.reserve(1));
         first.truncate(4);
         assert!(poll_lease(waiting.as_mut()).is_none());
@@ -399,7 +400,7 @@ mod tests {
     fn lease_grows_incrementally_until_pool_is_half_full() {
         use futures_util::FutureExt as _;
         let pool = BytePool::new(100);
-        let mut lease = pool.user_share("user").reserve_without_waiting(0);
+        let mut lease = pool.sub_pool_for_user("user").reserve_without_waiting(0);
         for (arrived, used) in [(10, 10), (40, 40), (60, 90), (90, 90)] {
             lease.grow_to_cover(arrived, 90).now_or_never().unwrap();
             assert_eq!(pool.used(), used);

@@ -56,13 +56,13 @@ impl BucketEstimateIndex {
 
 /// The mean bytes of the values in recent responses, for each bucket.
 #[derive(Debug)]
-pub(crate) struct ResponseSizes {
+pub(crate) struct ResponseSizeEstimates {
     reads: Vec<AtomicUsize>,
     pages: Vec<AtomicUsize>,
     writes: Vec<AtomicUsize>,
 }
 
-impl ResponseSizes {
+impl ResponseSizeEstimates {
     pub(crate) fn new() -> Self {
         let all = |first| (0..BUCKET_SLOTS).map(|_| AtomicUsize::new(first)).collect();
         Self {
@@ -189,7 +189,7 @@ mod tests {
 
     #[test]
     fn large_values_raise_get_estimate_only_in_their_bucket() {
-        let sizes = ResponseSizes::new();
+        let sizes = ResponseSizeEstimates::new();
         let after_puts = |bucket: &str, bytes| {
             let put = Request::Put(WriteRequest {
                 bucket: bucket.to_owned(),

@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 
 /// Where the clients of one protocol reach this node.
 #[derive(Clone, Debug)]
-pub(crate) struct OwnAddress {
+pub(crate) struct ClientFacingAddress {
     /// The address of the listening socket.
     pub(crate) bound: SocketAddr,
     /// The host advertised to clients. An IPv6 address has no brackets.
@@ -14,7 +14,7 @@ pub(crate) struct OwnAddress {
     is_advertised: bool,
 }
 
-impl OwnAddress {
+impl ClientFacingAddress {
     /// `advertised` is this node's `HOST:PORT` for peers. Its host is used if `bound` is a wildcard address.
     pub(crate) fn new(bound: SocketAddr, advertised: &str) -> Self {
         let host = if bound.ip().is_unspecified() {
@@ -68,7 +68,7 @@ mod tests {
             ("127.0.0.1:6379", "localhost:7000", Some("127.0.0.1:6379")),
             ("127.0.0.1:6379", "10.0.0.1:7000", None),
         ] {
-            let address = OwnAddress::new(bound.parse().unwrap(), advertised);
+            let address = ClientFacingAddress::new(bound.parse().unwrap(), advertised);
             assert_eq!(
                 address.advertised().as_deref(),
                 offer,

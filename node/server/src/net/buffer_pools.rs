@@ -17,13 +17,13 @@ use crate::{
     memory::{
         budget::MemoryBudget,
         pool::{ByteLease, BytePool, FairSemaphore, SMALL_LEASE_BYTES},
-        response_size_estimates::{ResponseSizes, response_bytes},
+        response_size_estimates::{ResponseSizeEstimates, response_bytes},
     },
     observe::metrics::Metrics,
 };
 
 /// How long a request waits for memory before it is rejected. An HTTP read with a long timeout waits longer.
-pub(crate) const MEMORY_WAIT: Duration = Duration::from_secs(2);
+pub(crate) const MEMORY_WAIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A response up to this size is never rejected: the rejection would save nothing.
 pub(crate) const TINY_RESPONSE_BYTES: usize = 1 << 10;
 
@@ -38,7 +38,7 @@ pub(crate) struct BufferPools {
     pub(crate) reads: Arc<BytePool>,
     /// Permits for each QUIC client's streams beyond its first, because each may buffer a small frame.
     pub(crate) stream_permits: FairSemaphore,
-    pub(crate) response_sizes: ResponseSizes,
+    pub(crate) response_sizes: ResponseSizeEstimates,
 }
 
 impl BufferPools {
@@ -51,11 +51,11 @@ impl BufferPools {
             pubsub_relay: BytePool::new(budget.pubsub_relay_bytes()),
             reads: BytePool::new(budget.disk_read_pool_bytes()),
             stream_permits: FairSemaphore::new(budget.quic_connections_max()),
-            response_sizes: ResponseSizes::new(),
+            response_sizes: ResponseSizeEstimates::new(),
         }
     }
 
-    /// Calls [`shorten_response`] if `pool` is exhausted, or the response exceeds the connection's
+    /// Calls [`omit_values_or_reject`] if `pool` is exhausted, or the response exceeds the connection's
     /// `bytes_max`.
     pub(crate) fn shorten_if_over_budget(
         pool: &BytePool,
@@ -65,7 +65,7 @@ impl BufferPools {
     ) {
         if bytes_max.min(RESPONSE_BYTES_MAX) < response_bytes(response) || pool.is_far_over_limit()
         {
-            shorten_response(response, Limit::AnswerBytes, count);
+            omit_values_or_reject(response, Limit::AnswerBytes, count);
         }
     }
 
@@ -75,14 +75,14 @@ impl BufferPools {
             return data;
         }
         self.responses
-            .user_share(user)
+            .sub_pool_for_user(user)
             .reserve_without_waiting(data.len())
             .attach_to_bytes(data)
     }
 
     /// Reserves the `expected` bytes for a get or query from HTTP or Redis, runs `submit`, and counts the
-    /// response. The request may spend a third of its timeout waiting, and at least [`MEMORY_WAIT`].
-    pub(crate) async fn read_with_reservation<E, F: Future<Output = Result<Response, E>>>(
+    /// response. The request may spend a third of its timeout waiting, and at least [`MEMORY_WAIT_TIMEOUT`].
+    pub(crate) async fn read_with_reserved_memory<E, F: Future<Output = Result<Response, E>>>(
         &self,
         user: &str,
         mut request: Request,
@@ -90,10 +90,10 @@ impl BufferPools {
         metrics: &Metrics,
         submit: impl FnOnce(Request) -> F,
     ) -> Result<Response, E> {
-        let pool = self.responses.user_share(user);
+        let pool = self.responses.sub_pool_for_user(user);
         let timeout_ms = queueing_timeout_ms(&mut request);
         let share_ms = timeout_ms.as_deref().map_or(0, |ms| ms / 3);
-        let wait = MEMORY_WAIT.max(Duration::from_millis(share_ms.into()));
+        let wait = MEMORY_WAIT_TIMEOUT.max(Duration::from_millis(share_ms.into()));
         let began = Instant::now();
         let Some(_expected) = reserve_within(&pool, expected, wait).await else {
             return Ok(Response::Error(reject_for_memory(
@@ -116,7 +116,7 @@ impl BufferPools {
         mut response: Response,
         metrics: &Metrics,
     ) -> Response {
-        let pool = &self.responses.user_share(user);
+        let pool = &self.responses.sub_pool_for_user(user);
         Self::shorten_if_over_budget(pool, &mut response, usize::MAX, |limit| {
             metrics.count_rejected(limit);
         });
@@ -138,7 +138,11 @@ impl BufferPools {
 
 /// Handles a response that exceeds `limit`, for all ports. A write keeps its outcome and omits its values. A
 /// read is rejected, and `count` is called. A tiny response stays as it is.
-pub(crate) fn shorten_response(response: &mut Response, limit: Limit, count: impl FnOnce(Limit)) {
+pub(crate) fn omit_values_or_reject(
+    response: &mut Response,
+    limit: Limit,
+    count: impl FnOnce(Limit),
+) {
     if response_bytes(response) < TINY_RESPONSE_BYTES {
         return;
     }
@@ -156,9 +160,9 @@ pub(crate) fn shorten_response(response: &mut Response, limit: Limit, count: imp
     *response = Response::Error(error);
 }
 
-/// Reserves memory for one request. A small request never waits. `None` after `MEMORY_WAIT`.
+/// Reserves memory for one request. A small request never waits. `None` after `MEMORY_WAIT_TIMEOUT`.
 pub(crate) async fn reserve_with_timeout(pool: &Arc<BytePool>, bytes: usize) -> Option<ByteLease> {
-    reserve_within(pool, bytes, MEMORY_WAIT).await
+    reserve_within(pool, bytes, MEMORY_WAIT_TIMEOUT).await
 }
 
 async fn reserve_within(pool: &Arc<BytePool>, bytes: usize, wait: Duration) -> Option<ByteLease> {

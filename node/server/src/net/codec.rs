@@ -18,13 +18,13 @@ pub(crate) const RESPONSE_POOL_PARTS: usize = 4;
 const POOL_PARTS_PER_CLIENT_MAX: usize = RESPONSE_POOL_PARTS - 1;
 
 /// Requests of one client that start together. Each holds a reference until its response is queued.
-pub(crate) struct ClientBatch {
+pub(crate) struct ClientRequestBatch {
     pub(crate) send_queue: Arc<SendQueue>,
     /// The leases in the response pool and the request pool, in that order.
     pub(crate) leases: Option<[ByteLease; 2]>,
 }
 
-impl ClientBatch {
+impl ClientRequestBatch {
     /// Shortens a response that exceeds the connection's available memory.
     ///
     /// A client of protocol 1 cannot tell that something was omitted. It would lose its session's context, or
@@ -71,7 +71,7 @@ fn reject_omitted_conflicts(response: &mut Response) {
 }
 
 /// For each request that is cancelled in this batch of frames: the position of its cancel frame.
-pub(crate) fn cancel_frame_positions(frames: &[Frame]) -> BTreeMap<u64, usize> {
+pub(crate) fn positions_of_cancel_frames(frames: &[Frame]) -> BTreeMap<u64, usize> {
     let cancels = (0_usize..)
         .zip(frames)
         .filter(|(_, frame)| frame.kind == kind::CANCEL);
@@ -79,8 +79,8 @@ pub(crate) fn cancel_frame_positions(frames: &[Frame]) -> BTreeMap<u64, usize> {
 }
 
 /// Removes the requests that a later frame cancels. They are not started, and get no response.
-pub(crate) fn remove_cancelled(frames: &mut Vec<Frame>) {
-    let cancelled = cancel_frame_positions(frames);
+pub(crate) fn remove_cancelled_requests(frames: &mut Vec<Frame>) {
+    let cancelled = positions_of_cancel_frames(frames);
     let mut at = 0;
     frames.retain(|frame| {
         at += 1;
@@ -114,7 +114,7 @@ pub(crate) fn decode_request(frame: &Frame, send_queue: &SendQueue) -> Option<Re
 }
 
 /// Decodes a peer's frame. If it is invalid, counts it in the metrics and returns no message.
-pub(crate) fn decode_messages(frame: &Frame, metrics: &Metrics) -> Vec<Message> {
+pub(crate) fn decode_peer_messages(frame: &Frame, metrics: &Metrics) -> Vec<Message> {
     batch::decode_frame(frame).unwrap_or_else(|error| {
         let count = metrics.undecodable_messages.inc() + 1;
         // Log at powers of two only, because a peer may send thousands per second.

@@ -39,7 +39,7 @@ pub(crate) enum ReceiveError {
 }
 
 /// What a stream has delivered.
-pub(crate) enum StreamEvent {
+pub(crate) enum FrameReadOutcome {
     /// At least one complete frame.
     Frames,
     /// The header of a large frame, whose body has this length.
@@ -97,30 +97,33 @@ impl FrameStream {
     /// Waits for data and appends every complete frame. Returns false at the end of the stream.
     ///
     /// Cancel-safe: no data that was read is lost.
-    pub(crate) async fn receive(&mut self, frames: &mut Vec<Frame>) -> Result<bool, ReceiveError> {
-        let arrived = self.receive_up_to(usize::MAX, frames).await?;
-        Ok(matches!(arrived, StreamEvent::Frames))
+    pub(crate) async fn receive_frames(
+        &mut self,
+        frames: &mut Vec<Frame>,
+    ) -> Result<bool, ReceiveError> {
+        let arrived = self.receive_frames_up_to_size(usize::MAX, frames).await?;
+        Ok(matches!(arrived, FrameReadOutcome::Frames))
     }
 
-    /// Like [`receive`](Self::receive), but does not wait for a body of more than `bytes`.
-    pub(crate) async fn receive_up_to(
+    /// Like [`receive_frames`](Self::receive_frames), but does not wait for a body of more than `bytes`.
+    pub(crate) async fn receive_frames_up_to_size(
         &mut self,
         bytes: usize,
         frames: &mut Vec<Frame>,
-    ) -> Result<StreamEvent, ReceiveError> {
+    ) -> Result<FrameReadOutcome, ReceiveError> {
         while !self.take_complete_frames(frames)? {
             if let Some(length) = self
                 .reader
                 .pending_body_len()
                 .filter(|length| bytes < *length)
             {
-                return Ok(StreamEvent::LargeHeader(length));
+                return Ok(FrameReadOutcome::LargeHeader(length));
             }
-            if self.read().await?.is_none() {
-                return Ok(StreamEvent::End);
+            if self.read_more_bytes().await?.is_none() {
+                return Ok(FrameReadOutcome::End);
             }
         }
-        Ok(StreamEvent::Frames)
+        Ok(FrameReadOutcome::Frames)
     }
 
     /// Waits for more of the frame whose header has arrived, and returns how many bytes came. Once the frame
@@ -129,7 +132,7 @@ impl FrameStream {
         &mut self,
         frames: &mut Vec<Frame>,
     ) -> Result<usize, ReceiveError> {
-        let read = timeout(STALL_TIMEOUT, self.read()).await;
+        let read = timeout(STALL_TIMEOUT, self.read_more_bytes()).await;
         let bytes = read
             .map_err(|_| ReceiveError::Stalled)??
             .ok_or(ReceiveError::Truncated)?;
@@ -151,7 +154,7 @@ impl FrameStream {
     }
 
     /// Reads more data, and returns its length. `None` if the stream ends between two frames.
-    async fn read(&mut self) -> Result<Option<usize>, ReceiveError> {
+    async fn read_more_bytes(&mut self) -> Result<Option<usize>, ReceiveError> {
         match self.stream.read_chunks(&mut self.chunks).await? {
             Some(count) => {
                 let bytes = self.chunks[..count].iter().map(Bytes::len).sum();

@@ -12,7 +12,7 @@ use tokio::{
     time::sleep,
 };
 
-use crate::access::{Connections, Port};
+use crate::access::{ConnectionRegistry, Port};
 
 /// The first byte of a TLS handshake. No Redis command and no HTTP request begins with this byte.
 pub(crate) const TLS_HANDSHAKE_BYTE: u8 = 0x16;
@@ -53,11 +53,11 @@ pub(crate) fn bind(address: SocketAddr) -> io::Result<std::net::TcpListener> {
 /// Returns the next connection and its client's address, once the port has a socket for it. Cancel-safe.
 pub(crate) async fn accept(
     listener: &TcpListener,
-    connections: &Connections,
+    connections: &ConnectionRegistry,
     port: Port,
 ) -> (TcpStream, SocketAddr) {
     loop {
-        connections.wait_for_socket(port).await;
+        connections.wait_for_free_socket(port).await;
         match listener.accept().await {
             Ok((stream, address)) => {
                 // Responses are written whole, so Nagle's algorithm would only add latency.

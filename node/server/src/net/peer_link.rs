@@ -44,11 +44,11 @@ use crate::{
     access::user::{BadCredential, User},
     memory::pool::BytePool,
     observe::metrics::Metrics,
-    os::clock::sleep_coalesced,
+    os::clock::sleep_rounded_to_tick,
 };
 
 /// The size of the send queue for control messages, which are small and few.
-const CONTROL_BYTES_MAX: usize = 4 << 20;
+const CONTROL_QUEUE_BYTES_MAX: usize = 4 << 20;
 /// Each data, bulk or pub/sub queue may use `1 / SEND_QUEUE_DIVISOR` of its pool, so that one slow peer
 /// cannot starve the others. If a peer's queue is full, requests use other replicas.
 const SEND_QUEUE_DIVISOR: usize = 3;
@@ -118,7 +118,7 @@ enum DialError {
 }
 
 impl DialError {
-    fn kind(&self) -> ConnectCause {
+    fn failure_cause(&self) -> ConnectCause {
         match self {
             Self::Connect(failure) => failure.kind(),
             Self::Connection(error) => ConnectFailure::Connection(error.clone()).kind(),
@@ -144,7 +144,7 @@ impl Link {
             hello: Mutex::new(hello),
             peer_version: Mutex::default(),
             cluster,
-            control: SendQueue::new(BytePool::new(CONTROL_BYTES_MAX)),
+            control: SendQueue::new(BytePool::new(CONTROL_QUEUE_BYTES_MAX)),
             data: SendQueue::new(buffers.peers.sub_pool(SEND_QUEUE_DIVISOR)),
             bulk: SendQueue::new(buffers.peers.sub_pool(SEND_QUEUE_DIVISOR)),
             pubsub: SendQueue::new(buffers.pubsub_relay.sub_pool(SEND_QUEUE_DIVISOR)),
@@ -176,13 +176,13 @@ impl Link {
     }
 
     /// Makes the link connect, or keep its connection.
-    fn mark_used(&self) {
+    fn mark_connection_needed(&self) {
         if !self.is_used.swap(true, Ordering::Relaxed) {
             self.became_used.notify_one();
         }
     }
 
-    async fn wait_until_used(&self) {
+    async fn wait_until_connection_needed(&self) {
         while !self.is_used.swap(false, Ordering::Relaxed) {
             self.became_used.notified().await;
         }
@@ -191,7 +191,7 @@ impl Link {
     /// Waits until nothing was sent for a while, and the peer has acknowledged everything.
     async fn wait_until_idle(&self) {
         loop {
-            sleep_coalesced(IDLE_INTERVAL).await;
+            sleep_rounded_to_tick(IDLE_INTERVAL).await;
             let is_empty = |send_queue: &&SendQueue| send_queue.pool.used() == 0;
             if !self.is_used.swap(false, Ordering::Relaxed)
                 && self.send_queues().iter().all(is_empty)
@@ -243,7 +243,7 @@ impl Link {
 
     /// Like [`send`](Self::send), for messages that a [`batch::FramePacker`] has put into one frame.
     pub(crate) fn send_frame(&self, class: TrafficClass, messages: &[Message], metrics: &Metrics) {
-        self.mark_used();
+        self.mark_connection_needed();
         let (send_queue, name) = match class {
             TrafficClass::Gossip => {
                 for message in messages {
@@ -283,13 +283,13 @@ impl Link {
     }
 
     /// Sends a pub/sub message. Drops it if [`SendQueue::wait_for_capacity`] fails.
-    pub(crate) async fn publish(
+    pub(crate) async fn send_pubsub_message(
         &self,
         message: &Message,
         max_wait: impl FnOnce() -> Duration,
         metrics: &Metrics,
     ) {
-        self.mark_used();
+        self.mark_connection_needed();
         let send_queue = &self.pubsub;
         // Not `try_push`, which would drop this message if another publisher has refilled the queue.
         let pushed = if send_queue.wait_for_capacity(max_wait).await {
@@ -377,7 +377,7 @@ impl Link {
             .lock()
             .unwrap_or_else(PoisonError::into_inner) = Some(from);
         if self.last_connect_error().is_some() {
-            self.mark_used();
+            self.mark_connection_needed();
         }
         self.peer_connected.notify_one();
     }
@@ -390,7 +390,7 @@ impl Link {
     /// Keeps the link connected while it is used, and `check` accepts the peer's certificate. Never returns;
     /// drop the future when the node stops. All links share `redials`, which has [`CONCURRENT_REDIALS_MAX`]
     /// permits.
-    pub(crate) async fn run(
+    pub(crate) async fn maintain_connection(
         &self,
         endpoint: Endpoint,
         redials: &Semaphore,
@@ -402,7 +402,7 @@ impl Link {
         let mut was_idle = false;
         let mut has_timed_out = false;
         loop {
-            self.wait_until_used().await;
+            self.wait_until_connection_needed().await;
             // A peer that has just connected to us is responsive, so its link needs no redial permit.
             let permit = tokio::select! {
                 biased;
@@ -452,7 +452,7 @@ impl Link {
                     }
                     has_logged = true;
                     self.set_connect_error(Some((
-                        error.kind(),
+                        error.failure_cause(),
                         format!("{}: {error}", self.address),
                     )));
                 }
@@ -558,7 +558,7 @@ impl Link {
         self.set_connection(Some(connection.clone()));
         let unexpected_input = async {
             let mut unexpected = Vec::new();
-            match frames.receive(&mut unexpected).await {
+            match frames.receive_frames(&mut unexpected).await {
                 Ok(_) => "the peer sent data on a one-way link".to_owned(),
                 Err(error) => error.to_string(),
             }

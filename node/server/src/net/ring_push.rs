@@ -18,7 +18,7 @@ pub(crate) struct ConnectedClients(Mutex<Vec<Weak<SendQueue>>>);
 
 impl ConnectedClients {
     /// Adds a client. `send_queue` belongs to the stream on which the client sent its hello.
-    pub(crate) fn add(&self, send_queue: &Arc<SendQueue>) {
+    pub(crate) fn add_client(&self, send_queue: &Arc<SendQueue>) {
         let mut send_queues = self.0.lock().expect("a panic ends the process");
         // Remove disconnected clients whenever the list would have to grow.
         if send_queues.len() == send_queues.capacity() {
@@ -64,9 +64,9 @@ mod tests {
             send_queue
         };
         let stays = send_queue();
-        clients.add(&stays);
+        clients.add_client(&stays);
         for _ in 0..100 {
-            clients.add(&send_queue());
+            clients.add_client(&send_queue());
         }
         clients.send_ring(RingReply::default);
         assert!(stays.pop_chunk().is_some());

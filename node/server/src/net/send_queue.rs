@@ -67,7 +67,7 @@ pub(crate) enum PushError {
 
 /// Why a send queue's writer has ended.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum SendQueueError {
+pub(crate) enum QueueWriterError {
     #[error(transparent)]
     Write(#[from] WriteError),
     #[error("the peer has read nothing for {STALL_TIMEOUT:?}")]
@@ -144,7 +144,7 @@ impl SendQueue {
         state.large_frames.push(Arc::downgrade(&frame));
         if !state.buffer.is_empty() {
             // Earlier frames go first, or a flow of large ones would keep them waiting.
-            let earlier = self.freeze_buffer(&mut state.buffer);
+            let earlier = self.seal_buffer_as_chunk(&mut state.buffer);
             state.full_chunks.push_back(earlier);
         }
         let chunk = lease.attach_to_bytes(Bytes::from_owner(SharedFrame(frame)));
@@ -169,7 +169,7 @@ impl SendQueue {
         }
         encode(&mut state.buffer).map_err(PushError::Encode)?;
         if CHUNK_BYTES <= state.buffer.len() {
-            let chunk = self.freeze_buffer(&mut state.buffer);
+            let chunk = self.seal_buffer_as_chunk(&mut state.buffer);
             state.full_chunks.push_back(chunk);
         }
         drop(state);
@@ -180,7 +180,7 @@ impl SendQueue {
     }
 
     /// Writes the buffered frames to `stream` until a write fails. Only one writer may run at a time.
-    pub(crate) async fn write_to(&self, stream: &mut SendStream) -> SendQueueError {
+    pub(crate) async fn write_to(&self, stream: &mut SendStream) -> QueueWriterError {
         self.start_accepting_frames();
         loop {
             let Some(chunk) = self.pop_chunk() else {
@@ -208,21 +208,23 @@ impl SendQueue {
     pub(crate) fn pop_chunk(&self) -> Option<Bytes> {
         let mut state = self.lock_state();
         let oldest = state.full_chunks.pop_front();
-        oldest.or_else(|| (!state.buffer.is_empty()).then(|| self.freeze_buffer(&mut state.buffer)))
+        oldest.or_else(|| {
+            (!state.buffer.is_empty()).then(|| self.seal_buffer_as_chunk(&mut state.buffer))
+        })
     }
 
     /// Turns the buffer into a chunk. An idle send queue then holds no memory.
-    fn freeze_buffer(&self, buffer: &mut BytesMut) -> Bytes {
+    fn seal_buffer_as_chunk(&self, buffer: &mut BytesMut) -> Bytes {
         let lease = self.pool.reserve_without_waiting(buffer.capacity());
         lease.attach_to_bytes(mem::take(buffer).freeze())
     }
 }
 
-async fn write(stream: &mut SendStream, chunk: Bytes) -> Result<(), SendQueueError> {
+async fn write(stream: &mut SendStream, chunk: Bytes) -> Result<(), QueueWriterError> {
     let mut rest = [chunk];
     loop {
         let written = timeout(STALL_TIMEOUT, stream.write_chunks(&mut rest)).await;
-        if written.map_err(|_| SendQueueError::Stalled)??.chunks == 1 {
+        if written.map_err(|_| QueueWriterError::Stalled)??.chunks == 1 {
             return Ok(());
         }
     }

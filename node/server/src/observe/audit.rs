@@ -120,7 +120,7 @@ fn describe_request(request: &Request) -> String {
 }
 
 /// An audited action in progress. It is logged on drop, so a client cannot hide it by disconnecting.
-pub(crate) struct AuditEntry {
+pub(crate) struct PendingAuditEntry {
     principal: Principal,
     address: Option<SocketAddr>,
     action: String,
@@ -129,7 +129,7 @@ pub(crate) struct AuditEntry {
     may_revoke_sender: bool,
 }
 
-impl AuditEntry {
+impl PendingAuditEntry {
     pub(crate) fn begin(principal: &Principal, action: String) -> Self {
         Self {
             principal: principal.clone(),
@@ -172,7 +172,7 @@ impl AuditEntry {
     }
 
     /// Returns the sender's address, if this request may revoke its own sender.
-    pub(crate) fn self_revoking_sender(&self) -> Option<SocketAddr> {
+    pub(crate) fn sender_if_self_revocation(&self) -> Option<SocketAddr> {
         self.address.filter(|_| self.may_revoke_sender)
     }
 
@@ -190,7 +190,7 @@ impl AuditEntry {
     }
 }
 
-impl Drop for AuditEntry {
+impl Drop for PendingAuditEntry {
     fn drop(&mut self) {
         tracing::info!(
             target: LOG_TARGET,

@@ -175,7 +175,7 @@ fn log_background_event(event: &Event, name: &dyn Fn(NodeId) -> String, metrics:
             );
         }
         Event::TreeCorrected { leaves } => {
-            let before = metrics.background.count_tree_corrections(*leaves);
+            let before = metrics.background.count_corrected_merkle_leaves(*leaves);
             let total = before + leaves;
             // A lost file can affect thousands of leaves, so log only when the total has doubled.
             if before.checked_ilog2() < total.checked_ilog2() {

@@ -39,8 +39,8 @@ const QUEUED_LINES_MAX: usize = 4_096;
 /// How long a flush waits for the last lines.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 /// How many warnings or errors one logging statement may write in each rate-limit period.
-const REPEATS_MAX: u64 = 100;
-const REPEATS_PERIOD: Duration = Duration::from_mins(1);
+const LINES_PER_CALLSITE_MAX: u64 = 100;
+const RATE_LIMIT_PERIOD: Duration = Duration::from_mins(1);
 
 /// The number of lines dropped since the last one that was written.
 static DROPPED_LINES: AtomicU64 = AtomicU64::new(0);
@@ -81,13 +81,16 @@ struct RateWindow {
 impl RateWindow {
     /// Counts a log line. Returns true if the line is within this period's limit.
     fn admit_log_line(&mut self, now: Instant) -> bool {
-        if self.began + REPEATS_PERIOD <= now {
-            DROPPED_LINES.fetch_add(self.lines.saturating_sub(REPEATS_MAX), Ordering::Relaxed);
+        if self.began + RATE_LIMIT_PERIOD <= now {
+            DROPPED_LINES.fetch_add(
+                self.lines.saturating_sub(LINES_PER_CALLSITE_MAX),
+                Ordering::Relaxed,
+            );
             self.began = now;
             self.lines = 0;
         }
         self.lines += 1;
-        self.lines <= REPEATS_MAX
+        self.lines <= LINES_PER_CALLSITE_MAX
     }
 }
 
@@ -244,9 +247,9 @@ mod tests {
         let began = Instant::now();
         let mut full = RateWindow {
             began,
-            lines: REPEATS_MAX,
+            lines: LINES_PER_CALLSITE_MAX,
         };
-        assert!(!full.admit_log_line(began) && full.admit_log_line(began + REPEATS_PERIOD));
+        assert!(!full.admit_log_line(began) && full.admit_log_line(began + RATE_LIMIT_PERIOD));
     }
 
     #[test]

@@ -38,7 +38,7 @@ use quorate_core::cluster::hedged_read_budget::HedgeBudget;
 
 use self::{
     background::BackgroundMetrics,
-    buckets::BucketFamilies,
+    buckets::BucketMetricFamilies,
     cluster::ClusterMetrics,
     engine::EngineMetrics,
     gossip::GossipMetrics,
@@ -46,11 +46,11 @@ use self::{
     load_history::LoadHistory,
     op_label::OPS,
     reads::ReadMetrics,
-    register::{Label, register, register_family},
+    register::{Label, register_family, register_unlabelled},
     responses::ResponseMetrics,
 };
-pub(crate) use self::{cluster::ClusterState, op_label::Op};
-use crate::access::{Connections, Port};
+pub(crate) use self::{cluster::ClusterGaugeSnapshot, op_label::Op};
+use crate::access::{ConnectionRegistry, Port};
 
 /// Every outcome of a request: success, nothing found, the code of an error, or cancelled by its
 /// client.
@@ -140,7 +140,7 @@ pub(crate) struct Metrics {
     pub(crate) messages_sent: Counter,
     pub(crate) background: BackgroundMetrics,
     pub(crate) hints: HintMetrics,
-    pub(crate) buckets: BucketFamilies,
+    pub(crate) buckets: BucketMetricFamilies,
     responses: ResponseMetrics,
     pub(crate) reads: ReadMetrics,
     pub(crate) gossip: GossipMetrics,
@@ -199,7 +199,8 @@ fn latency_histogram() -> Histogram {
 }
 
 fn register_constant_gauges(registry: &mut Registry, name: &str, memory: usize) {
-    let budget: Gauge = register(registry, "memory_budget_bytes", "The setting `memory`");
+    let budget: Gauge =
+        register_unlabelled(registry, "memory_budget_bytes", "The setting `memory`");
     budget.set(i64::try_from(memory).unwrap_or(i64::MAX));
     let info = vec![
         ("version", env!("CARGO_PKG_VERSION").to_owned()),
@@ -301,44 +302,48 @@ impl Metrics {
                 "connections_max",
                 "Maximum number of open connections",
             ),
-            epoch: register(&mut registry, "ring_version", "Epoch of the current ring"),
-            in_flight: register(&mut registry, "requests_inflight", "Requests in progress"),
+            epoch: register_unlabelled(&mut registry, "ring_version", "Epoch of the current ring"),
+            in_flight: register_unlabelled(
+                &mut registry,
+                "requests_inflight",
+                "Requests in progress",
+            ),
             members: register_family(&mut registry, "members", "Members by state, as seen here"),
-            unreachable: register(
+            unreachable: register_unlabelled(
                 &mut registry,
                 "members_unreachable",
                 "Members that this node cannot reach",
             ),
-            uptime: register(
+            uptime: register_unlabelled(
                 &mut registry,
                 "uptime_seconds",
                 "Time since the node started",
             ),
             background: BackgroundMetrics::new(&mut registry),
             hints: HintMetrics::new(&mut registry),
-            buckets: BucketFamilies::new(&mut registry),
-            busy_time: register(
+            buckets: BucketMetricFamilies::new(&mut registry),
+            busy_time: register_unlabelled(
                 &mut registry,
                 "serial_seconds",
                 "Time spent in the node's serial section",
             ),
-            reads_in_flight: register(
+            reads_in_flight: register_unlabelled(
                 &mut registry,
                 "storage_reads_inflight",
                 "Reads waiting for the disk",
             ),
-            corruption_findings: register(
+            corruption_findings: register_unlabelled(
                 &mut registry,
                 "storage_corruption_findings",
                 "Corrupt records, files and stores of which evidence is kept",
             ),
-            disk_bytes: register(&mut registry, "storage_bytes", "On disk"),
-            disk_free: register(&mut registry, "storage_free_bytes", "Free disk space"),
+            disk_bytes: register_unlabelled(&mut registry, "storage_bytes", "On disk"),
+            disk_free: register_unlabelled(&mut registry, "storage_free_bytes", "Free disk space"),
             registry,
         }
     }
 
-    pub(crate) fn count_served(&self, op: Op, response: &Response, took: Duration) {
+    pub(crate) fn count_served_request(&self, op: Op, response: &Response, took: Duration) {
         self.count_request(op, outcome_index(response), took);
         if op != Op::Admin {
             self.responses.observe(response);
@@ -367,7 +372,8 @@ impl Metrics {
         self.load.count_error(ErrorCode::Overloaded);
     }
 
-    /// Counts that a limit was reached. [`count_served`](Self::count_served) counts any resulting error.
+    /// Counts that a limit was reached. [`count_served_request`](Self::count_served_request) counts any
+    /// resulting error.
     pub(crate) fn count_limit_reached(&self, limit: Limit) {
         self.rejections
             .get_or_create(&[("limit", limit.as_str())])
@@ -394,7 +400,7 @@ impl Metrics {
         self.http_responses.get_or_create(&[("class", class)]).inc();
     }
 
-    pub(crate) fn set_connection_gauges(&self, connections: &Connections) {
+    pub(crate) fn set_connection_gauges(&self, connections: &ConnectionRegistry) {
         let gauge = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
         for (port, name) in [
             (Port::Http, "http"),
@@ -484,9 +490,9 @@ mod tests {
     fn requests_are_counted_by_op_and_outcome() {
         let metrics = Metrics::new("n1", 1 << 30);
         let took = Duration::from_millis(1);
-        metrics.count_served(Op::Get, &Response::Got(GetReply::default()), took);
+        metrics.count_served_request(Op::Get, &Response::Got(GetReply::default()), took);
         let error = ErrorBody::overloaded(Limit::RequestsInFlight, "no");
-        metrics.count_served(Op::Put, &Response::Error(error), took);
+        metrics.count_served_request(Op::Put, &Response::Error(error), took);
         metrics.count_cancelled(Op::Get, took);
         metrics.count_rejected(Limit::RequestsInFlight);
         let text = metrics.encode(&GaugeSnapshot {

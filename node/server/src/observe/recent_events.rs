@@ -39,17 +39,17 @@ pub(crate) struct RecentEvents {
 }
 
 /// Translates the ids of nodes and buckets to names.
-pub(crate) struct NameResolver<'a> {
+pub(crate) struct IdToNameLookup<'a> {
     pub(crate) node: &'a dyn Fn(NodeId) -> String,
     pub(crate) bucket: &'a dyn Fn(BucketId) -> String,
 }
 
-impl NameResolver<'_> {
+impl IdToNameLookup<'_> {
     /// Returns the JSON of an event about one key.
     fn key_event_json(&self, kind: &str, key: &RecordKey) -> Value {
         let bucket = (self.bucket)(key.bucket);
         let (key, sort) = key.key_and_sort_key();
-        let mut json = view::json(BucketKeyView::new(&bucket, &Name::new(key, sort)));
+        let mut json = view::to_json_value(BucketKeyView::new(&bucket, &Name::new(key, sort)));
         json["kind"] = json!(kind);
         json
     }
@@ -69,7 +69,7 @@ impl RecentEvents {
     pub(crate) fn record(
         &self,
         event: &Event,
-        names: &NameResolver<'_>,
+        names: &IdToNameLookup<'_>,
         node: &str,
         wall_ms: impl FnOnce() -> u64,
     ) {
@@ -116,7 +116,7 @@ fn dedup_key(json: &Value) -> String {
     common.to_string()
 }
 
-fn to_json(event: &Event, names: &NameResolver<'_>) -> Option<Value> {
+fn to_json(event: &Event, names: &IdToNameLookup<'_>) -> Option<Value> {
     let name = names.node;
     #[expect(
         clippy::wildcard_enum_match_arm,
@@ -199,7 +199,7 @@ mod tests {
     use quorate_ring::{Phase, RingEpoch};
 
     fn record(recent_events: &RecentEvents, event: &Event) {
-        let names = NameResolver {
+        let names = IdToNameLookup {
             node: &|id| format!("node {id}"),
             bucket: &|_| "carts".to_owned(),
         };

@@ -13,7 +13,7 @@ use quorate_core::message::TraceParent;
 pub(crate) use self::disabled::{Tracer, parent_in};
 #[cfg(feature = "otlp")]
 pub(crate) use self::otlp::{Tracer, parent_in};
-use crate::config::{build_info::missing_feature, error::ServeError};
+use crate::config::{build_info::missing_feature_message, error::ServeError};
 
 tokio::task_local! {
     static PARENT: TraceParent;
@@ -27,12 +27,12 @@ pub(crate) fn with_parent_span<F: Future>(
     PARENT.scope(parent, work)
 }
 
-pub(crate) fn current_parent() -> Option<TraceParent> {
+pub(crate) fn current_parent_span() -> Option<TraceParent> {
     PARENT.try_with(|parent| *parent).ok()
 }
 
 /// Returns the name of the environment variable that names a collector, if one is set.
-fn endpoint_variable() -> Option<&'static str> {
+fn collector_env_var() -> Option<&'static str> {
     [
         "OTEL_EXPORTER_OTLP_ENDPOINT",
         "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT",
@@ -42,11 +42,11 @@ fn endpoint_variable() -> Option<&'static str> {
 }
 
 /// Fails if the environment asks for traces that this build cannot export.
-pub(crate) fn check_supported() -> Result<(), ServeError> {
-    match endpoint_variable() {
+pub(crate) fn check_otlp_compiled_in() -> Result<(), ServeError> {
+    match collector_env_var() {
         Some(name) if cfg!(not(feature = "otlp")) => Err(ServeError::invalid_config(&format!(
             "{name} is set, but {}. To run without traces, unset the variable",
-            missing_feature("trace export", "otlp")
+            missing_feature_message("trace export", "otlp")
         ))),
         Some(_) | None => Ok(()),
     }

@@ -15,7 +15,7 @@ pub(crate) fn time_until_next_tick(now_ms: u64, period: Duration) -> Duration {
 }
 
 /// Sleeps for `time`, give or take 0.3 s, in order to share a wake-up with the periodic tasks.
-pub(crate) async fn sleep_coalesced(time: Duration) {
+pub(crate) async fn sleep_rounded_to_tick(time: Duration) {
     tokio::time::sleep(round_to_tick(wall_ms(), time)).await;
 }
 

@@ -66,14 +66,14 @@ fn write_metric(out: &mut String, name: &str, kind: &str, suffix: &str, value: &
 
 /// Returns this process's user and system CPU time.
 pub(crate) fn cpu_times() -> Option<(Duration, Duration)> {
-    let (user, system) = cpu_ticks(&fs::read_to_string("/proc/self/stat").ok()?)?;
+    let (user, system) = parse_cpu_ticks(&fs::read_to_string("/proc/self/stat").ok()?)?;
     let time = |ticks| Duration::from_millis(ticks * 1_000 / TICKS_PER_SECOND);
     Some((time(user), time(system)))
 }
 
 /// User and system time in ticks. The process name in parentheses may contain anything, so count
 /// fields from its end.
-fn cpu_ticks(stat: &str) -> Option<(u64, u64)> {
+fn parse_cpu_ticks(stat: &str) -> Option<(u64, u64)> {
     let (_, rest) = stat.rsplit_once(')')?;
     let mut fields = rest.split_ascii_whitespace().skip(11);
     let user = fields.next()?;
@@ -101,8 +101,8 @@ mod tests {
     #[test]
     fn proc_stat_parsing_handles_parentheses_in_process_name() {
         let stat = "7 (a) b) S 1 7 7 0 -1 4194304 900 0 0 0 12 30 0 0 20 0";
-        assert_eq!(cpu_ticks(stat), Some((12, 30)));
-        assert_eq!(cpu_ticks(""), None);
+        assert_eq!(parse_cpu_ticks(stat), Some((12, 30)));
+        assert_eq!(parse_cpu_ticks(""), None);
         assert_eq!(
             parse_resident_bytes("Name:\tx\nVmRSS:\t   12 kB\n"),
             Some(12_288)

@@ -20,7 +20,7 @@ use tokio::time::timeout;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{
-    duplicate_node_detection::{PeerProcesses, PeerRejection, canonical_address},
+    duplicate_node_detection::{AdmittedPeerProcesses, PeerRejection, canonical_address},
     join,
     request_reader::{RequestReader, set_receive_window},
 };
@@ -34,7 +34,7 @@ use crate::{
     net::{
         codec::RESPONSE_POOL_PARTS,
         frames::{FrameStream, HANDSHAKE_TIMEOUT, HandshakeError, ReceiveError, quic_close_code},
-        send_queue::{SendQueue, SendQueueError},
+        send_queue::{QueueWriterError, SendQueue},
     },
     observe::audit,
 };
@@ -42,7 +42,7 @@ use crate::{
 /// With this many handshakes in progress, new clients must first prove their address.
 const HANDSHAKES_BEFORE_RETRY: usize = 64;
 /// The maximum number of connections, and the most bytes of their packets, that wait to be accepted.
-const INCOMING_MAX: usize = 4_096;
+const PENDING_CONNECTIONS_MAX: usize = 4_096;
 const INCOMING_BYTES_MAX: u64 = 4 << 20;
 /// One client's partly received frames may use `1 / PARTIAL_FRAMES_DIVISOR` of the request pool.
 const PARTIAL_FRAMES_DIVISOR: usize = 4;
@@ -65,7 +65,7 @@ pub(crate) fn server_config(
     let mut config = credentials.server_config()?;
     config
         .transport_config(Arc::new(settings))
-        .max_incoming(INCOMING_MAX)
+        .max_incoming(PENDING_CONNECTIONS_MAX)
         .incoming_buffer_size_total(INCOMING_BYTES_MAX);
     Ok(config)
 }
@@ -75,7 +75,7 @@ pub(crate) fn server_config(
 pub(crate) struct QuicAcceptor {
     pub(crate) host: Arc<Host>,
     pub(crate) me: NodeId,
-    pub(crate) peer_processes: Arc<PeerProcesses>,
+    pub(crate) peer_processes: Arc<AdmittedPeerProcesses>,
     pub(crate) tasks: TaskTracker,
     pub(crate) stop: CancellationToken,
 }
@@ -105,7 +105,7 @@ enum AcceptError {
 
 impl QuicAcceptor {
     /// Accepts connections until the node stops.
-    pub(crate) async fn run(self, endpoint: Endpoint) {
+    pub(crate) async fn run_accept_loop(self, endpoint: Endpoint) {
         loop {
             // Biased: stopping comes first. Accepting is cancel-safe.
             let incoming = tokio::select! {
@@ -130,7 +130,7 @@ impl QuicAcceptor {
                 incoming.ignore();
                 continue;
             }
-            let handle = connections.admit(Port::Quic, incoming.remote_address());
+            let handle = connections.register_connection(Port::Quic, incoming.remote_address());
             let acceptor = self.clone();
             self.tasks.spawn(audit::with_remote_address(
                 incoming.remote_address(),
@@ -190,12 +190,14 @@ impl QuicAcceptor {
         handle: &ConnectionHandle,
     ) -> Result<(), AcceptError> {
         let check = || {
-            self.host.check_user(user).inspect_err(|why| {
-                connection.close(
-                    quic_close_code(close::ACCESS_ENDED),
-                    why.to_string().as_bytes(),
-                );
-            })
+            self.host
+                .check_credential_still_valid(user)
+                .inspect_err(|why| {
+                    connection.close(
+                        quic_close_code(close::ACCESS_ENDED),
+                        why.to_string().as_bytes(),
+                    );
+                })
         };
         check()?;
         let served = async {
@@ -292,13 +294,13 @@ impl QuicAcceptor {
             self.reject_peer(connection, id);
             return Err(AcceptError::EarlierCluster);
         }
-        let link = self.host.link_to_peer(id);
+        let link = self.host.find_peer_link(id);
         let Some(link) =
             link.filter(|link| link.has_peer_name(&user.principal.name) && id != self.me)
         else {
             self.reject_peer(connection, id);
             // Do not audit this: a joining node dials every second, and its join requests are audited.
-            if self.host.is_pending_member(id) {
+            if self.host.is_awaiting_admission(id) {
                 return Ok(());
             }
             return Err(AcceptError::NotAMember(user.principal.name.clone()));
@@ -327,14 +329,14 @@ impl QuicAcceptor {
         connection.set_max_concurrent_uni_streams(VarInt::from_u32(PEER_STREAMS_MAX));
         let supported = ClusterVersion::new(hello.proto_max);
         // The admission may have replaced the link with one to a new address.
-        let link = self.host.link_to_peer(id).unwrap_or(link);
+        let link = self.host.find_peer_link(id).unwrap_or(link);
         link.set_peer_version(supported);
         // The cluster version may rise after the handshake, so recheck it at each heartbeat.
         let is_outdated =
             || supported < ClusterVersion::NEWEST && supported < self.host.cluster_config().version;
         link.reconnect_now(connection.remote_address());
-        handle.authenticate(user.clone())?;
-        let peers = self.host.connections.peer_count();
+        handle.set_authenticated_user(user.clone())?;
+        let peers = self.host.connections.peer_connection_count();
         set_receive_window(
             connection,
             self.host.buffers.budget.peer_receive_window(peers),
@@ -363,7 +365,7 @@ impl QuicAcceptor {
                 },
             }
         }
-        self.peer_processes.on_closed(id, connection);
+        self.peer_processes.forget_stopped_process(id, connection);
         Ok(())
     }
 
@@ -393,7 +395,7 @@ impl QuicAcceptor {
         self.tasks.spawn(async move {
             let mut frames = Vec::new();
             let ended = loop {
-                match stream.receive(&mut frames).await {
+                match stream.receive_frames(&mut frames).await {
                     Ok(true) => {}
                     Ok(false) => break None,
                     Err(error) => break Some(error),
@@ -411,10 +413,12 @@ impl QuicAcceptor {
         handle: &ConnectionHandle,
     ) -> Result<(), AcceptError> {
         let principal = Arc::new(user.principal.clone());
-        handle.authenticate(user.clone()).inspect_err(|full| {
-            self.host.metrics.count_rejected(Limit::Connections);
-            connection.close(quic_close_code(close::HELLO), full.to_string().as_bytes());
-        })?;
+        handle
+            .set_authenticated_user(user.clone())
+            .inspect_err(|full| {
+                self.host.metrics.count_rejected(Limit::Connections);
+                connection.close(quic_close_code(close::HELLO), full.to_string().as_bytes());
+            })?;
         let (hello, (send, frames)) = self.accept_hello(connection, ClusterVersion::V1).await?;
         connection.set_max_concurrent_bi_streams(VarInt::from_u32(CLIENT_STREAMS_MAX));
         connection.set_max_concurrent_uni_streams(VarInt::from_u32(0));
@@ -422,7 +426,7 @@ impl QuicAcceptor {
             .host
             .buffers
             .responses
-            .user_share(&principal.name)
+            .sub_pool_for_user(&principal.name)
             .sub_pool(RESPONSE_POOL_PARTS);
         let partial_frames =
             BytePool::new(self.host.buffers.requests.max() / PARTIAL_FRAMES_DIVISOR);
@@ -439,7 +443,7 @@ impl QuicAcceptor {
             )
         };
         let send_queue = spawn(send, frames);
-        self.host.clients.add(&send_queue);
+        self.host.clients.add_client(&send_queue);
         let host = self.host.clone();
         let watched = connection.clone();
         self.tasks.spawn(async move {
@@ -475,7 +479,7 @@ impl QuicAcceptor {
         self.tasks.spawn(async move {
             tokio::select! {
                 biased;
-                error = writer.write_to(&mut send) => if matches!(error, SendQueueError::Stalled) {
+                error = writer.write_to(&mut send) => if matches!(error, QueueWriterError::Stalled) {
                     watched.close(quic_close_code(close::PROTOCOL), b"the client is not reading responses");
                 },
                 _ = watched.closed() => {}
@@ -487,7 +491,11 @@ impl QuicAcceptor {
             connection: connection.clone(),
             principal: principal.clone(),
             send_queue: send_queue.clone(),
-            request_pool: self.host.buffers.requests.user_share(&principal.name),
+            request_pool: self
+                .host
+                .buffers
+                .requests
+                .sub_pool_for_user(&principal.name),
             partial_frames: partial_frames.clone(),
         };
         let budget = self.host.buffers.budget;

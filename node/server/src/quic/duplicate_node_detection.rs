@@ -30,7 +30,7 @@ use crate::{
 /// How long a probe waits for a peer that seems to be down.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Slow DNS must not keep peers from connecting.
-const LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
+const DNS_LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The process that was last admitted for a peer.
 #[derive(Clone, Copy)]
@@ -60,12 +60,12 @@ impl PeerRejection {
 }
 
 /// The admitted processes of all peers that have connected.
-pub(crate) struct PeerProcesses {
+pub(crate) struct AdmittedPeerProcesses {
     endpoint: Endpoint,
     admitted: Mutex<BTreeMap<NodeId, PeerProcess>>,
 }
 
-impl PeerProcesses {
+impl AdmittedPeerProcesses {
     pub(crate) fn new(endpoint: Endpoint) -> Self {
         Self {
             endpoint,
@@ -94,7 +94,7 @@ impl PeerProcesses {
         let admitted = self.lock_admitted_processes().get(&id).copied();
         let is_new = admitted.is_none_or(|admitted| admitted.process != caller.process);
         if is_new && admitted.is_none_or(|admitted| admitted.address != caller.address) {
-            let found = timeout(LOOKUP_TIMEOUT, Resolver::system().addresses(listed)).await;
+            let found = timeout(DNS_LOOKUP_TIMEOUT, Resolver::system().addresses(listed)).await;
             let mut addresses = found.unwrap_or_default();
             // If the caller has not moved, the remaining addresses may be unused ones of its own host.
             let has_moved = admitted.is_some()
@@ -135,7 +135,7 @@ impl PeerProcesses {
     }
 
     /// Forgets a process that has shut down, so that its successor does not wait for a probe.
-    pub(super) fn on_closed(&self, peer: NodeId, connection: &Connection) {
+    pub(super) fn forget_stopped_process(&self, peer: NodeId, connection: &Connection) {
         if let Some(ConnectionError::ApplicationClosed(closed)) = connection.close_reason()
             && closed.error_code == quic_close_code(close::SHUTDOWN)
         {
@@ -157,7 +157,7 @@ impl PeerProcesses {
         let connection = connect_any(&self.endpoint, &config, addresses.into_iter())
             .await?
             .ok()?;
-        host.check_user(&User::from_connection(&connection).ok()?)
+        host.check_credential_still_valid(&User::from_connection(&connection).ok()?)
             .ok()?;
         let (mut send, recv) = connection.open_bi().await.ok()?;
         // Pose as a join request, so that the peer neither treats this as a link nor probes in return.

@@ -33,8 +33,8 @@ use crate::{
         frames::{FrameStream, HANDSHAKE_TIMEOUT, HandshakeError, quic_close_code},
         peer_link::Link,
     },
-    observe::audit::{self, AuditEntry},
-    simulated_network::partition::NetworkPartition,
+    observe::audit::{self, PendingAuditEntry},
+    simulated_network::partition::PartitionSimulator,
 };
 
 /// How long a joining node keeps retrying until a member responds.
@@ -53,7 +53,7 @@ pub(crate) struct Joiner {
     pub(crate) me: Member,
     /// The addresses of members, asked in this order.
     pub(crate) seed_addresses: Vec<String>,
-    pub(crate) partition: Option<NetworkPartition>,
+    pub(crate) partition: Option<PartitionSimulator>,
 }
 
 /// The body of a request to join.
@@ -137,7 +137,7 @@ impl Joiner {
     /// Asks all members once, and passes each response to `responded`. Blocks for
     /// at most [`PROBE_TIMEOUT`]. For `unopenable`, see [`JoinStatus`]. `rejected` receives a description of
     /// each rejection.
-    pub(crate) fn probe_members(
+    pub(crate) fn ask_all_members_once(
         &self,
         unopenable: &str,
         mut rejected: impl FnMut(String),
@@ -172,11 +172,11 @@ impl Joiner {
     /// Tries the members in turn until one responds. Blocks, because the server's runtime does not exist yet.
     /// `member` is true if this node was a member before.
     pub(crate) fn join_via_any_member(&self, member: bool) -> Result<JoinResponse, ServeError> {
-        self.join_with_check(member, |_| Ok(()))
+        self.join_with_response_check(member, |_| Ok(()))
     }
 
     /// Like [`Self::join_via_any_member`], but skips the responses in which `check` finds a problem.
-    pub(crate) fn join_with_check(
+    pub(crate) fn join_with_response_check(
         &self,
         member: bool,
         check: impl Fn(&JoinResponse) -> Result<(), String>,
@@ -286,7 +286,11 @@ impl Joiner {
     /// - The node has no connection to any other node, and needs their present addresses.
     /// - No other node connects to this one. They may use an outdated address, which this node
     ///   corrects when it learns of it.
-    pub(crate) async fn retry_join(self: Arc<Self>, host: Arc<Host>, ended: CancellationToken) {
+    pub(crate) async fn resend_join_periodically(
+        self: Arc<Self>,
+        host: Arc<Host>,
+        ended: CancellationToken,
+    ) {
         let turns = self.seed_addresses.iter().cycle();
         for address in turns {
             let pause = sleep(REANNOUNCE_INTERVAL);
@@ -321,7 +325,10 @@ impl Joiner {
     async fn resend_join(&self, host: &Host, address: &str, is_expected: impl Fn(&str) -> bool) {
         // The certificates may have been reloaded since the start.
         match self.request_join(&host.credentials(), address, None).await {
-            Ok((from, join_response)) => match (host.check_user(&from), &from.principal.name) {
+            Ok((from, join_response)) => match (
+                host.check_credential_still_valid(&from),
+                &from.principal.name,
+            ) {
                 (Ok(()), name) if is_expected(name) => {
                     host.on_join_response(NodeId::from_name(name), &join_response);
                 }
@@ -366,7 +373,7 @@ pub(crate) async fn on_join_request(
     });
     match response {
         Ok(join_response) => {
-            AuditEntry::begin(applicant, "ask to join".to_owned()).log_outcome(None);
+            PendingAuditEntry::begin(applicant, "ask to join".to_owned()).log_outcome(None);
             write_frame(&mut send, kind::JOIN_RESPONSE, &join_response).await?;
         }
         Err(error) => {

@@ -16,11 +16,12 @@ use crate::{
         response_size_estimates::BucketEstimateIndex,
     },
     net::{
-        buffer_pools::{MEMORY_WAIT, reject_for_memory},
+        buffer_pools::{MEMORY_WAIT_TIMEOUT, reject_for_memory},
         codec::{
-            ClientBatch, cancel_frame_positions, decode_request, remove_cancelled, send_response,
+            ClientRequestBatch, decode_request, positions_of_cancel_frames,
+            remove_cancelled_requests, send_response,
         },
-        frames::{FrameStream, LARGE_FRAME_TIMEOUT, ReceiveError, StreamEvent},
+        frames::{FrameReadOutcome, FrameStream, LARGE_FRAME_TIMEOUT, ReceiveError},
         send_queue::SendQueue,
     },
 };
@@ -58,12 +59,14 @@ impl RequestReader {
             if std::mem::replace(&mut granted, window) != window {
                 set_receive_window(&self.connection, window);
             }
-            let arrived = stream.receive_up_to(SMALL_LEASE_BYTES, &mut frames).await?;
+            let arrived = stream
+                .receive_frames_up_to_size(SMALL_LEASE_BYTES, &mut frames)
+                .await?;
             let mut large = None;
             let _turn = match arrived {
-                StreamEvent::End => return Ok(()),
-                StreamEvent::Frames => None,
-                StreamEvent::LargeHeader(length) => {
+                FrameReadOutcome::End => return Ok(()),
+                FrameReadOutcome::Frames => None,
+                FrameReadOutcome::LargeHeader(length) => {
                     // Limit the total time, so that a client cannot hold memory by trickling bytes.
                     let received = timeout(
                         LARGE_FRAME_TIMEOUT,
@@ -81,8 +84,8 @@ impl RequestReader {
                     Some(turn)
                 }
             };
-            remove_cancelled(&mut frames);
-            let deadline = Instant::now() + MEMORY_WAIT;
+            remove_cancelled_requests(&mut frames);
+            let deadline = Instant::now() + MEMORY_WAIT_TIMEOUT;
             while !frames.is_empty() {
                 // Discard the frames that were still buffered when the node closed the connection.
                 if self.connection.close_reason() == Some(ConnectionError::LocallyClosed) {
@@ -124,7 +127,7 @@ impl RequestReader {
                 break;
             }
         }
-        let cancelled = cancel_frame_positions(&frames[..count]);
+        let cancelled = positions_of_cancel_frames(&frames[..count]);
         frames.drain(..count);
         let mut limit = Limit::AnswerBytes;
         let reserve = async {
@@ -155,20 +158,21 @@ impl RequestReader {
             }
         }
         let send_queue = self.send_queue.clone();
-        let batch = Arc::new(ClientBatch { send_queue, leases });
+        let batch = Arc::new(ClientRequestBatch { send_queue, leases });
         self.host
             .on_client_requests(requests, &cancelled, &batch, &self.principal);
     }
 
     /// Receives a large frame. Returns its leases from the connection's pool and from the user's pool, or
-    /// `None` if one of them takes longer than `MEMORY_WAIT`.
+    /// `None` if one of them takes longer than `MEMORY_WAIT_TIMEOUT`.
     async fn receive_large_frame(
         &self,
         stream: &mut FrameStream,
         length: usize,
         frames: &mut Vec<Frame>,
     ) -> Result<Option<(ByteLease, ByteLease)>, ReceiveError> {
-        let Ok(turn) = timeout(MEMORY_WAIT, self.partial_frames.reserve(length)).await else {
+        let Ok(turn) = timeout(MEMORY_WAIT_TIMEOUT, self.partial_frames.reserve(length)).await
+        else {
             return Ok(None);
         };
         let mut lease = self.request_pool.reserve_without_waiting(0);
@@ -176,7 +180,7 @@ impl RequestReader {
         let mut arrived = SMALL_LEASE_BYTES;
         while frames.is_empty() {
             if timeout(
-                MEMORY_WAIT,
+                MEMORY_WAIT_TIMEOUT,
                 lease.grow_to_cover(arrived.min(length), length),
             )
             .await
@@ -186,7 +190,7 @@ impl RequestReader {
             }
             arrived += stream.continue_partial_frame(frames).await?;
         }
-        lease.grow(length - lease.bytes());
+        lease.grow_without_waiting(length - lease.bytes());
         Ok(Some((turn, lease)))
     }
 

@@ -84,7 +84,7 @@ pub(super) fn check_channel(
 ) -> Result<(), ErrorBody> {
     access.authorize(
         user,
-        AccessRight::new(role, Resource::Channel(&channel_prefix(name))),
+        AccessRight::new(role, Resource::Channel(&channel_prefix_for_grants(name))),
     )
 }
 
@@ -92,7 +92,7 @@ pub(super) fn check_channel(
 ///
 /// This is also safe for patterns. Names in grants contain no glob characters, so a grant covers a pattern
 /// only if the pattern begins with the literal granted text, and then so does every matching channel.
-fn channel_prefix(channel: &[u8]) -> Cow<'_, str> {
+fn channel_prefix_for_grants(channel: &[u8]) -> Cow<'_, str> {
     let head = &channel[..channel.len().min(BUCKET_NAME_BYTES_MAX + 1)];
     String::from_utf8_lossy(head.split(|byte| *byte == b':').next().unwrap_or(head))
 }

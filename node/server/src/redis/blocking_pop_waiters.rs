@@ -30,7 +30,7 @@ const QUEUES_MAX: usize = 8_192;
 /// The maximum number of waiters in all wait queues together.
 const WAITERS_MAX: usize = 65_536;
 /// How long one request waits for a value, in milliseconds.
-const WAIT_MS: u32 = 30_000;
+const LONG_POLL_MS: u32 = 30_000;
 /// The pause after a wait that failed for a transient reason, such as the death of a replica.
 const RETRY_AFTER: Duration = Duration::from_millis(200);
 
@@ -139,8 +139,8 @@ impl Waiter<'_> {
                     get,
                     unless: unless.clone(),
                 },
-                wait_ms: WAIT_MS,
-                timeout_ms: WAIT_MS + NODE_REQUEST_TIMEOUT_MS,
+                wait_ms: LONG_POLL_MS,
+                timeout_ms: LONG_POLL_MS + NODE_REQUEST_TIMEOUT_MS,
             }));
             match keys.send_long_poll(caller, wait).await {
                 Ok(Response::Got(got)) if got.siblings.iter().any(|one| one.value.is_some()) => {

@@ -67,10 +67,10 @@ impl RedisSession {
         database.kind.check_plain_value_bucket(name)?;
         // Watch for a disconnect from now on, because even the first attempt may be slow. Yielding lets the
         // connection notice a disconnect that has already happened.
-        let _stall = may_wait.then(|| self.stalls.begin_stall());
+        let _stall = may_wait.then(|| self.stalls.mark_connection_stalled());
         yield_now().await;
         for key in keys {
-            self.check_may_continue()?;
+            self.check_command_may_continue()?;
             if let Some(reply) = self.try_pop(&database, pop, key, may_wait).await {
                 return Ok(reply);
             }
@@ -101,7 +101,7 @@ impl RedisSession {
             }
             take.run(entry, env)
         });
-        let reply = await_single_reply(self.frontend.key_queues.submit(
+        let reply = await_single_reply(self.frontend.key_queues.submit_key_commands(
             &self.caller,
             database,
             name,

@@ -49,7 +49,7 @@ pub(super) fn start_receiving(frontend: &Arc<RedisFrontend>) {
     let delivering = async move {
         while let Some((message, _lease)) = waiting.recv().await {
             // Broadcasts carry no user name, so all remote messages share the quota of the empty name.
-            channels.deliver("", message).await;
+            channels.deliver_locally("", message).await;
         }
     };
     frontend

@@ -15,7 +15,7 @@ use quorate_redis::resp::Reply;
 use quorate_wire::Mode;
 
 use super::{shared_state::RedisFrontend, stats::redis_hex_id};
-use crate::host::service_status::ServiceStage;
+use crate::host::service_status::LifecycleStage;
 
 /// The number of hash slots of Redis Cluster.
 const HASH_SLOTS: usize = 16_384;
@@ -32,7 +32,7 @@ struct ServingNode {
     is_me: bool,
 }
 
-fn node_id(frontend: &RedisFrontend, name: &str) -> String {
+fn redis_node_id(frontend: &RedisFrontend, name: &str) -> String {
     redis_hex_id(&[&frontend.host.cluster.to_le_bytes(), name.as_bytes()].concat())
 }
 
@@ -42,25 +42,25 @@ fn serving_nodes(frontend: &RedisFrontend) -> Result<Vec<ServingNode>, Reply> {
     let peer = |(name, address): (String, String)| {
         let (host, port) = address.rsplit_once(':')?;
         Some(ServingNode {
-            id: node_id(frontend, &name),
+            id: redis_node_id(frontend, &name),
             host: host.trim_matches(['[', ']']).to_owned(),
             port: port.parse().ok()?,
             is_me: false,
         })
     };
-    let peers = frontend.host.redis_peers().into_iter();
+    let peers = frontend.host.peers_serving_redis().into_iter();
     let mut nodes: Vec<_> = peers.filter_map(peer).collect();
     let own = &frontend.readiness.address;
     match frontend.readiness.check_can_serve_any_database() {
         Ok(()) => nodes.push(ServingNode {
-            id: node_id(frontend, &frontend.host.name),
+            id: redis_node_id(frontend, &frontend.host.name),
             host: own.host.clone(),
             port: own.bound.port(),
             is_me: true,
         }),
         // A draining node has a reliable list of peers; a starting or partitioned node does not.
         Err(_)
-            if frontend.host.service_status().stage == ServiceStage::Draining
+            if frontend.host.service_status().stage == LifecycleStage::Draining
                 && !nodes.is_empty() => {}
         Err(rejection) => return Err(rejection),
     }
@@ -104,7 +104,10 @@ pub(super) fn on_cluster(frontend: &RedisFrontend, args: &[Bytes]) -> Result<Rep
             let count = serving_nodes(frontend).map_or(0, |nodes| nodes.len());
             Ok(Reply::bulk_text(cluster_info(count, epoch)))
         }
-        (b"myid", []) => Ok(Reply::bulk_text(node_id(frontend, &frontend.host.name))),
+        (b"myid", []) => Ok(Reply::bulk_text(redis_node_id(
+            frontend,
+            &frontend.host.name,
+        ))),
         (b"keyslot", [key]) => Ok(Reply::from_count(hash_slot(key))),
         _ => Err(Reply::error(
             "only CLUSTER INFO, KEYSLOT, MYID, NODES, SHARDS and SLOTS are supported; use the \

@@ -26,7 +26,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     read_ahead::{InputEndReason, ReadAheadInput},
-    reply_queue::{Disconnect, Outbox, OutboxReceiver, StallCounter},
+    reply_queue::{BlockedOperationCounter, Disconnect, ReplyQueueReceiver, ReplyQueueSender},
     session::{COMMAND_OVERHEAD_BYTES, RedisSession},
     shared_state::RedisFrontend,
     transaction::QueuedBytes,
@@ -35,7 +35,7 @@ use crate::{
     access::{ConnectionHandle, plaintext_policy::TransportSecurity},
     memory::pool::{ByteLease, BytePool, SMALL_LEASE_BYTES},
     net::{
-        buffer_pools::{MEMORY_WAIT, reserve_with_timeout},
+        buffer_pools::{MEMORY_WAIT_TIMEOUT, reserve_with_timeout},
         frames::{LARGE_FRAME_TIMEOUT, STALL_TIMEOUT},
     },
 };
@@ -44,9 +44,9 @@ use crate::{
 const WRITE_BUFFER_BYTES: usize = 16 << 10;
 /// A client that accepts no data for this time is disconnected.
 const WRITE_TIMEOUT: Duration = Duration::from_mins(1);
-/// How long a closing connection still reads and discards input; `LINGER_BYTES` limits how much.
-const LINGER: Duration = Duration::from_millis(200);
-const LINGER_BYTES: u64 = 4 << 20;
+/// How long a closing connection still reads and discards input; `CLOSE_LINGER_BYTES` limits how much.
+const CLOSE_LINGER_TIME: Duration = Duration::from_millis(200);
+const CLOSE_LINGER_BYTES: u64 = 4 << 20;
 /// The estimated size of a reply, until real replies have been seen.
 const INITIAL_REPLY_ESTIMATE: usize = 1 << 20;
 
@@ -60,8 +60,8 @@ pub(super) async fn serve_connection<S>(
     S: AsyncRead + AsyncWrite + Send + 'static,
 {
     let (reader, writer) = split(stream);
-    let (outbox, outgoing) = Outbox::new();
-    let stalls = StallCounter::default();
+    let (outbox, outgoing) = ReplyQueueSender::new();
+    let stalls = BlockedOperationCounter::default();
     let session = RedisSession::new(
         frontend.clone(),
         handle.clone(),
@@ -112,9 +112,9 @@ pub(super) async fn serve_connection<S>(
     let last_error = tokio::select! {
         biased;
         () = handle.closing.cancelled() => None,
-        last_error = commands.run(&mut input, &writer_ended) => last_error,
+        last_error = commands.run_command_loop(&mut input, &writer_ended) => last_error,
     };
-    input.close();
+    input.discard_further_input();
     if let Some(error) = last_error {
         let _ = input
             .read_ahead_during(commands.session.queue_reply(error))
@@ -124,9 +124,9 @@ pub(super) async fn serve_connection<S>(
     // Let the writer task send the replies to the last commands.
     let _ = input.read_ahead_during(writing).await;
     // Closing a socket with unread bytes resets the connection, and the client may lose the last response.
-    let mut unread = input.stream.take(LINGER_BYTES);
+    let mut unread = input.stream.take(CLOSE_LINGER_BYTES);
     let mut nowhere = sink();
-    let linger = timeout(LINGER, copy(&mut unread, &mut nowhere));
+    let linger = timeout(CLOSE_LINGER_TIME, copy(&mut unread, &mut nowhere));
     let _ = handle.aborted.run_until_cancelled(linger).await;
 }
 
@@ -147,7 +147,7 @@ struct CommandReader {
 
 impl CommandReader {
     /// Runs commands until the connection has to close. Returns the error that says why, if there is one.
-    async fn run<R: AsyncRead + Unpin>(
+    async fn run_command_loop<R: AsyncRead + Unpin>(
         &mut self,
         input: &mut ReadAheadInput<R>,
         writer_ended: &CancellationToken,
@@ -162,7 +162,7 @@ impl CommandReader {
                         self.run_command(argv).await.ok()?;
                         input.pool = frontend
                             .read_ahead_pool
-                            .user_share(&self.session.caller.user);
+                            .sub_pool_for_user(&self.session.caller.user);
                     }
                     Ok(Some(argv)) => input.read_ahead_during(self.run_command(argv)).await.ok()?,
                     Ok(None) => break,
@@ -246,7 +246,7 @@ fn charge_command_memory(frontend: &RedisFrontend, user: &str, argv: &mut Argv) 
             .host
             .buffers
             .requests
-            .user_share(user)
+            .sub_pool_for_user(user)
             .reserve_without_waiting(bytes);
         *largest = lease.attach_to_bytes(std::mem::take(largest));
     }
@@ -271,7 +271,7 @@ async fn reserve_command_memory(
             "Protocol error: unauthenticated request is too big",
         ));
     }
-    let pool = &frontend.host.buffers.requests.user_share(user);
+    let pool = &frontend.host.buffers.requests.sub_pool_for_user(user);
     let missing = parser.argument_bytes_missing();
     // Limit a connection to half of the pool, but always allow one value of the maximum size.
     let bytes_max = (pool.max() / 2).max(BODY_BYTES_MAX);
@@ -314,11 +314,11 @@ async fn wait_for_client_stall(
     let Some(since) = since else {
         return pending().await;
     };
-    let pool = frontend.host.buffers.requests.user_share(user);
+    let pool = frontend.host.buffers.requests.sub_pool_for_user(user);
     let contended = async {
-        sleep(MEMORY_WAIT / 2).await;
+        sleep(MEMORY_WAIT_TIMEOUT / 2).await;
         while !(pool.is_full() && pool.has_waiters()) {
-            sleep(MEMORY_WAIT / 8).await;
+            sleep(MEMORY_WAIT_TIMEOUT / 8).await;
         }
     };
     let max_wait = STALL_TIMEOUT.min(LARGE_FRAME_TIMEOUT.saturating_sub(since.elapsed()));
@@ -336,10 +336,10 @@ async fn wait_for_client_stall(
 /// write.
 async fn write_replies<S: AsyncWrite>(
     mut writer: ReplyWriter<S>,
-    OutboxReceiver {
+    ReplyQueueReceiver {
         replies: mut waiting,
         completed,
-    }: OutboxReceiver,
+    }: ReplyQueueReceiver,
 ) {
     let reply_estimate = writer.reply_estimate.clone();
     let mut buffer = BytesMut::new();
@@ -354,7 +354,7 @@ async fn write_replies<S: AsyncWrite>(
                 () = std::future::ready(()), if !buffer.is_empty() => {
                     // This reply is not ready. Send the buffered replies now, so that they do not wait
                     // for it.
-                    if !writer.send(&mut buffer).await {
+                    if !writer.flush_replies(&mut buffer).await {
                         return;
                     }
                     reply.await
@@ -369,7 +369,7 @@ async fn write_replies<S: AsyncWrite>(
                 is_complete = encoder.encode_next_chunk(&mut buffer, WRITE_BUFFER_BYTES);
                 bytes += buffer.len() - before;
                 reply_estimate.fetch_max(bytes, Ordering::Relaxed);
-                if buffer.len() >= WRITE_BUFFER_BYTES && !writer.send(&mut buffer).await {
+                if buffer.len() >= WRITE_BUFFER_BYTES && !writer.flush_replies(&mut buffer).await {
                     return;
                 }
             }
@@ -379,7 +379,7 @@ async fn write_replies<S: AsyncWrite>(
             reply_estimate.store(estimate.max(bytes), Ordering::Relaxed);
             next = waiting.try_recv().ok();
         }
-        if !writer.send(&mut buffer).await {
+        if !writer.flush_replies(&mut buffer).await {
             return;
         }
         // Release a large buffer, in case the connection now goes idle.
@@ -399,14 +399,14 @@ struct ReplyWriter<S> {
     large_replies: Arc<BytePool>,
     /// The estimated size of a reply.
     reply_estimate: Arc<AtomicUsize>,
-    stalls: StallCounter,
+    stalls: BlockedOperationCounter,
     /// Cancelled when a write fails.
     disconnected: CancellationToken,
 }
 
 impl<S: AsyncWrite> ReplyWriter<S> {
     /// Sends the buffer to the client and clears it. Returns false if the client does not read.
-    async fn send(&mut self, buffer: &mut BytesMut) -> bool {
+    async fn flush_replies(&mut self, buffer: &mut BytesMut) -> bool {
         let written = async {
             self.stream.write_all(buffer).await?;
             self.stream.flush().await
@@ -416,20 +416,23 @@ impl<S: AsyncWrite> ReplyWriter<S> {
         // replies to its writes, so do it only if the shortage persists.
         let timed_out = async {
             let since = Instant::now();
-            let _stall = self.stalls.begin_stall();
+            let _stall = self.stalls.mark_connection_stalled();
             let mut uncontended_at = since;
             while since.elapsed() < WRITE_TIMEOUT {
-                sleep(MEMORY_WAIT / 8).await;
+                sleep(MEMORY_WAIT_TIMEOUT / 8).await;
                 let user = self.handle.user_name();
-                if !self.large_replies.user_share(&user).has_waiters() {
+                if !self.large_replies.sub_pool_for_user(&user).has_waiters() {
                     uncontended_at = Instant::now();
                 }
                 let is_large = SMALL_LEASE_BYTES < self.reply_estimate.load(Ordering::Relaxed);
                 if is_large
-                    && (uncontended_at.elapsed() > MEMORY_WAIT / 2
-                        || timeout(MEMORY_WAIT / 2, self.responses.user_share(&user).reserve(0))
-                            .await
-                            .is_err())
+                    && (uncontended_at.elapsed() > MEMORY_WAIT_TIMEOUT / 2
+                        || timeout(
+                            MEMORY_WAIT_TIMEOUT / 2,
+                            self.responses.sub_pool_for_user(&user).reserve(0),
+                        )
+                        .await
+                        .is_err())
                 {
                     break;
                 }

@@ -34,7 +34,7 @@ const TRACKED_KEYS_MAX: usize = 8_192;
 
 /// How a queue's next request interacts with other writers of the key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum KeyAccess {
+pub(super) enum KeyAccessKind {
     /// A read that follows this many write conflicts.
     Read { conflicts: u32 },
     /// A write that fails if the key has changed since it was read.
@@ -43,7 +43,7 @@ pub(super) enum KeyAccess {
     BlindWrite,
 }
 
-impl KeyAccess {
+impl KeyAccessKind {
     pub(super) fn for_request(request: &Request, conflicts: u32) -> Self {
         let (Request::Put(write) | Request::Delete(write)) = request else {
             return Self::Read { conflicts };
@@ -63,7 +63,7 @@ pub(super) struct AdvisoryLocks {
 }
 
 struct ClaimTable {
-    keys: HashMap<u64, KeyClaims>,
+    keys: HashMap<u64, PeerLockClaims>,
     /// The highest turn number that this node has seen.
     highest_turn: u64,
     /// When expired claims were last removed.
@@ -71,7 +71,7 @@ struct ClaimTable {
 }
 
 #[derive(Default)]
-struct KeyClaims {
+struct PeerLockClaims {
     /// Each node's turn, and when its claim expires.
     nodes: BTreeMap<NodeId, (LockQueuePosition, Instant)>,
     changed: Arc<Notify>,
@@ -119,7 +119,7 @@ impl AdvisoryLocks {
         table.highest_turn = table.highest_turn.max(turn.number);
         if now > table.last_sweep + self.claim_ttl {
             table.last_sweep = now;
-            let counts = |claims: &KeyClaims| claims.nodes.values().any(|(_, end)| *end > now);
+            let counts = |claims: &PeerLockClaims| claims.nodes.values().any(|(_, end)| *end > now);
             table.keys.retain(|_, claims| counts(claims));
         }
         if table.keys.len() < TRACKED_KEYS_MAX || table.keys.contains_key(&key) {
@@ -169,23 +169,25 @@ pub(super) struct KeyLockHandle<'a> {
 impl KeyLockHandle<'_> {
     /// Waits for the queue's turn, if it needs one. Returns true if a conditional write had to yield to
     /// another writer: it would now conflict, so the queue should read again.
-    pub(super) async fn wait_for_turn(&mut self, attempt: KeyAccess) -> bool {
+    pub(super) async fn wait_for_turn(&mut self, attempt: KeyAccessKind) -> bool {
         match attempt {
-            KeyAccess::Read { conflicts } if conflicts >= CONFLICTS_BEFORE_CLAIM => {
+            KeyAccessKind::Read { conflicts } if conflicts >= CONFLICTS_BEFORE_CLAIM => {
                 self.claim_turn().await;
             }
-            KeyAccess::Read { .. } => {}
+            KeyAccessKind::Read { .. } => {}
             _ if self.turn.is_some()
                 || self
                     .contention
                     .earlier_claims_expiry(self.key, None)
                     .is_none() => {}
-            KeyAccess::ConditionalWrite => {
+            KeyAccessKind::ConditionalWrite => {
                 self.claim_turn().await;
                 return true;
             }
             // Wait without claiming, or blind writers would keep queueing behind each other's claims.
-            KeyAccess::BlindWrite => self.await_earlier_claims(self.next_turn()).await,
+            KeyAccessKind::BlindWrite => {
+                self.await_earlier_claims(self.next_queue_position()).await
+            }
         }
         false
     }
@@ -197,7 +199,7 @@ impl KeyLockHandle<'_> {
         }
     }
 
-    fn next_turn(&self) -> LockQueuePosition {
+    fn next_queue_position(&self) -> LockQueuePosition {
         let mut table = self.contention.lock_claim_table();
         table.highest_turn = table.highest_turn.saturating_add(1);
         let number = table.highest_turn;
@@ -209,7 +211,7 @@ impl KeyLockHandle<'_> {
     /// Claims a turn, and waits for it. A queue that conflicts again keeps its turn.
     async fn claim_turn(&mut self) {
         let key = self.key;
-        let turn = self.turn.unwrap_or_else(|| self.next_turn());
+        let turn = self.turn.unwrap_or_else(|| self.next_queue_position());
         self.turn = Some(turn);
         (self.contention.send)(Broadcast::ClaimTurn { key, turn });
         self.await_earlier_claims(turn).await;
@@ -242,7 +244,7 @@ mod tests {
 
     use super::*;
 
-    const CONFLICTED_READ: KeyAccess = KeyAccess::Read {
+    const CONFLICTED_READ: KeyAccessKind = KeyAccessKind::Read {
         conflicts: CONFLICTS_BEFORE_CLAIM,
     };
 
@@ -284,9 +286,9 @@ mod tests {
         let mut winner = a.contender(1);
         let mut loser = b.contender(2);
         for attempt in [
-            KeyAccess::Read { conflicts: 1 },
-            KeyAccess::ConditionalWrite,
-            KeyAccess::BlindWrite,
+            KeyAccessKind::Read { conflicts: 1 },
+            KeyAccessKind::ConditionalWrite,
+            KeyAccessKind::BlindWrite,
         ] {
             assert_eq!(
                 poll(pin!(winner.wait_for_turn(attempt))),
@@ -301,14 +303,19 @@ mod tests {
             Poll::Ready(false)
         );
         b.deliver_to(&a);
-        assert!(poll(pin!(winner.wait_for_turn(KeyAccess::Read { conflicts: 0 }))).is_ready());
-        assert!(poll(pin!(winner.wait_for_turn(KeyAccess::BlindWrite))).is_pending());
-        let mut waiting = pin!(winner.wait_for_turn(KeyAccess::ConditionalWrite));
+        assert!(
+            poll(pin!(
+                winner.wait_for_turn(KeyAccessKind::Read { conflicts: 0 })
+            ))
+            .is_ready()
+        );
+        assert!(poll(pin!(winner.wait_for_turn(KeyAccessKind::BlindWrite))).is_pending());
+        let mut waiting = pin!(winner.wait_for_turn(KeyAccessKind::ConditionalWrite));
         assert!(poll(waiting.as_mut()).is_pending());
         assert_eq!(a.deliver_to(&b), 1);
-        assert!(poll(pin!(loser.wait_for_turn(KeyAccess::ConditionalWrite))).is_ready());
+        assert!(poll(pin!(loser.wait_for_turn(KeyAccessKind::ConditionalWrite))).is_ready());
         loser.release_turn();
-        assert!(poll(pin!(loser.wait_for_turn(KeyAccess::ConditionalWrite))).is_pending());
+        assert!(poll(pin!(loser.wait_for_turn(KeyAccessKind::ConditionalWrite))).is_pending());
         b.deliver_to(&a);
         assert_eq!(poll(waiting), Poll::Ready(true));
     }

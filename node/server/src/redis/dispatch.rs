@@ -27,7 +27,7 @@ use super::{
 
 /// Where a command runs.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum TransactionNesting {
+pub(super) enum InsideOrOutsideMulti {
     TopLevel,
     /// Within `EXEC`, where no command may block.
     InTransaction,
@@ -43,7 +43,7 @@ impl RedisSession {
         if let CommandHandler::Exec = command.handler {
             return Box::pin(self.on_exec()).await;
         }
-        self.dispatch(command, argv, TransactionNesting::TopLevel)
+        self.dispatch(command, argv, InsideOrOutsideMulti::TopLevel)
             .await
     }
 
@@ -52,7 +52,7 @@ impl RedisSession {
         &mut self,
         command: &CommandSpec,
         argv: &[Bytes],
-        nesting: TransactionNesting,
+        nesting: InsideOrOutsideMulti,
     ) -> Result<PendingReply, Reply> {
         let arguments = &argv[1..];
         // Box the rarer handlers, so that their futures do not inflate every idle connection.
@@ -62,11 +62,11 @@ impl RedisSession {
                 return Box::pin(self.on_eval(command, source, arguments)).await;
             }
             CommandHandler::Pop(pop) => {
-                let may_wait = nesting == TransactionNesting::TopLevel;
+                let may_wait = nesting == InsideOrOutsideMulti::TopLevel;
                 Box::pin(self.on_blocking_pop(pop, command.name, arguments, may_wait)).await
             }
             CommandHandler::Keyspace(command) => {
-                Box::pin(self.on_keyspace(command, arguments)).await
+                Box::pin(self.on_keyspace_command(command, arguments)).await
             }
             CommandHandler::Server(command) => {
                 Box::pin(self.on_server_command(command, arguments)).await
@@ -90,7 +90,7 @@ impl RedisSession {
         let reply = match database.kind.plan_command(command, argv)? {
             CommandPlan::Steps(mut steps, joined) if steps.len() == 1 => {
                 let (name, step) = steps.next().expect("there is one step");
-                let receiver = self.frontend.key_queues.submit(
+                let receiver = self.frontend.key_queues.submit_key_commands(
                     &self.caller,
                     &database,
                     name,
@@ -132,7 +132,7 @@ impl RedisSession {
         check_key_length(&key)?;
         let database = self.selected_database().await?;
         database.kind.check_plain_value_bucket(command.name)?;
-        let receiver = keys.submit(
+        let receiver = keys.submit_key_commands(
             &self.caller,
             &database,
             Name::from_key(key),
@@ -165,17 +165,17 @@ impl RedisSession {
             ServerCommand::Object => self.on_object(args).await,
             ServerCommand::Ping => self.on_ping(args),
             ServerCommand::Publish(topic) => {
-                self.check_ready()?;
+                self.reject_if_node_starting()?;
                 frontend
                     .channels
                     .publish(&frontend.host, user, topic, args)
                     .await
             }
-            ServerCommand::PubSub => self.describe_channels(args).await,
+            ServerCommand::PubSub => self.on_pubsub_introspection(args).await,
             ServerCommand::Quit | ServerCommand::Routing => Ok(Reply::OK),
             ServerCommand::QuorateGet => self.get_siblings(&args[0]).await,
             ServerCommand::QuoratePut => self.causal_put(args).await,
-            ServerCommand::Reset => Ok(self.reset()),
+            ServerCommand::Reset => Ok(self.on_reset()),
             ServerCommand::Role => Ok(cluster_emulation::on_role()),
             ServerCommand::Script => {
                 let role = self.principal()?.role;
@@ -199,7 +199,7 @@ impl RedisSession {
 
     fn on_ping(&self, args: &[Bytes]) -> Result<Reply, Reply> {
         if self.client.resp_version == 2 && self.subscriber.is_subscribed() {
-            return Subscriber::pong(args);
+            return Subscriber::subscribed_ping_reply(args);
         }
         let is_granted = self
             .check_database_access(self.client.database, Role::Read)

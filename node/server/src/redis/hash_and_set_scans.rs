@@ -34,11 +34,11 @@ struct ItemPager<'a> {
 }
 
 impl ItemPager<'_> {
-    async fn next(&mut self) -> Result<Option<Vec<QueryItem>>, Reply> {
+    async fn next_item_page(&mut self) -> Result<Option<Vec<QueryItem>>, Reply> {
         if self.is_finished {
             return Ok(None);
         }
-        self.session.check_may_continue()?;
+        self.session.check_command_may_continue()?;
         let response = self
             .session
             .frontend
@@ -60,7 +60,7 @@ fn member_name(item: &QueryItem) -> Bytes {
     item.sort.slice(1..)
 }
 
-fn value_reply(item: &QueryItem) -> Result<Reply, Reply> {
+fn item_value_reply(item: &QueryItem) -> Result<Reply, Reply> {
     siblings_error(&item.sort, &item.siblings).map_or(Ok(()), Err)?;
     let stored = item
         .siblings
@@ -101,7 +101,7 @@ impl RedisSession {
         key: &Bytes,
         args: &[Bytes],
     ) -> Result<Reply, Reply> {
-        let pages = |prefix| self.item_pages(database, key, prefix, PAGE_ITEMS);
+        let pages = |prefix| self.new_item_pager(database, key, prefix, PAGE_ITEMS);
         let SortedBucketSupport::Range(command) = command.sorted_support else {
             return Err(Reply::error("this command is not a range read"));
         };
@@ -122,10 +122,12 @@ impl RedisSession {
             SortedBucketRangeCommand::HLen => count_items(pages(FIELD_PREFIX)).await,
             SortedBucketRangeCommand::SCard => count_items(pages(MEMBER_PREFIX)).await,
             SortedBucketRangeCommand::HScan => {
-                self.scan_page(pages(FIELD_PREFIX), args, true).await
+                self.on_hscan_or_sscan(pages(FIELD_PREFIX), args, true)
+                    .await
             }
             SortedBucketRangeCommand::SScan => {
-                self.scan_page(pages(MEMBER_PREFIX), args, false).await
+                self.on_hscan_or_sscan(pages(MEMBER_PREFIX), args, false)
+                    .await
             }
             SortedBucketRangeCommand::SMembers => collect_items(pages(MEMBER_PREFIX), |item| {
                 Ok(Reply::Bulk(member_name(item)))
@@ -137,11 +139,11 @@ impl RedisSession {
             })
             .await
             .map(Reply::Array),
-            SortedBucketRangeCommand::HVals => collect_items(pages(FIELD_PREFIX), value_reply)
+            SortedBucketRangeCommand::HVals => collect_items(pages(FIELD_PREFIX), item_value_reply)
                 .await
                 .map(Reply::Array),
             SortedBucketRangeCommand::HGetAll => collect_items(pages(FIELD_PREFIX), |item| {
-                Ok((Reply::Bulk(member_name(item)), value_reply(item)?))
+                Ok((Reply::Bulk(member_name(item)), item_value_reply(item)?))
             })
             .await
             .map(Reply::Map),
@@ -161,7 +163,7 @@ impl RedisSession {
         Ok(self.first_sort_key(database, &key).await?.map(|_| key))
     }
 
-    fn item_pages(
+    fn new_item_pager(
         &self,
         database: &Database,
         key: &Bytes,
@@ -194,8 +196,8 @@ impl RedisSession {
         database: &Database,
         key: &Bytes,
     ) -> Result<Option<Bytes>, Reply> {
-        let mut pages = self.item_pages(database, key, b"", 1);
-        while let Some(mut items) = pages.next().await? {
+        let mut pages = self.new_item_pager(database, key, b"", 1);
+        while let Some(mut items) = pages.next_item_page().await? {
             if let Some(item) = items.pop() {
                 return Ok(Some(item.sort));
             }
@@ -204,10 +206,10 @@ impl RedisSession {
     }
 
     async fn delete_collection(&self, database: &Database, key: &Bytes) -> Result<Reply, Reply> {
-        let mut pages = self.item_pages(database, key, b"", PAGE_ITEMS);
+        let mut pages = self.new_item_pager(database, key, b"", PAGE_ITEMS);
         let mut has_deleted = false;
         let error = loop {
-            let items = match pages.next().await {
+            let items = match pages.next_item_page().await {
                 Ok(Some(items)) => items
                     .into_iter()
                     .map(|item| Name::new(key.clone(), item.sort)),
@@ -232,7 +234,7 @@ impl RedisSession {
     }
 
     /// `HSCAN` or `SSCAN`: one page.
-    async fn scan_page(
+    async fn on_hscan_or_sscan(
         &self,
         mut pages: ItemPager<'_>,
         args: &[Bytes],
@@ -248,7 +250,7 @@ impl RedisSession {
                 .cursors
                 .find(&self.caller.user, options.cursor)?;
         }
-        let mut items = pages.next().await?.unwrap_or_default();
+        let mut items = pages.next_item_page().await?.unwrap_or_default();
         if let Some(pattern) = options.pattern {
             let matching = move || {
                 items.retain(|item| pattern.matches(&member_name(item)));
@@ -266,14 +268,14 @@ impl RedisSession {
             found.push(Reply::Bulk(member_name(item)));
             found.extend(
                 (has_values && !options.names_only)
-                    .then(|| value_reply(item))
+                    .then(|| item_value_reply(item))
                     .transpose()?,
             );
         }
         let next = (!pages.is_finished).then(|| {
             self.frontend.cursors.insert(
                 &self.caller.user,
-                self.frontend.key_queues.random(),
+                self.frontend.key_queues.random_u64(),
                 pages.request.cursor,
             )
         });
@@ -286,7 +288,7 @@ impl RedisSession {
 
 async fn count_items(mut pages: ItemPager<'_>) -> Result<Reply, Reply> {
     let mut count = 0;
-    while let Some(items) = pages.next().await? {
+    while let Some(items) = pages.next_item_page().await? {
         count += items.len();
     }
     Ok(Reply::from_count(count))
@@ -304,13 +306,13 @@ async fn collect_items<T>(
         .host
         .buffers
         .responses
-        .user_share(&pages.session.caller.user)
+        .sub_pool_for_user(&pages.session.caller.user)
         .reserve_without_waiting(0);
-    while let Some(items) = pages.next().await? {
+    while let Some(items) = pages.next_item_page().await? {
         for item in &items {
             all.push(convert(item)?);
         }
-        lease.grow(items.iter().map(QueryItem::estimated_size).sum());
+        lease.grow_without_waiting(items.iter().map(QueryItem::estimated_size).sum());
         if lease.bytes() > COLLECTION_BYTES_MAX {
             let most = COLLECTION_BYTES_MAX >> 20;
             return Err(Reply::error(&format!(

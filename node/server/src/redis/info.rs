@@ -9,7 +9,7 @@ use bytes::Bytes;
 use quorate_gossip::Instant;
 
 use super::shared_state::RedisFrontend;
-use crate::{access::Port, host::service_status::ServiceStage, os::process_stats};
+use crate::{access::Port, host::service_status::LifecycleStage, os::process_stats};
 
 /// The Redis release that this interface reports. Client libraries choose their commands by this version.
 pub(super) const REDIS_VERSION: &str = "7.2.0";
@@ -101,7 +101,7 @@ fn memory_section(frontend: &RedisFrontend, text: &mut InfoText) {
 }
 
 fn persistence_section(frontend: &RedisFrontend, text: &mut InfoText) {
-    let is_starting = frontend.host.service_status().stage == ServiceStage::Starting;
+    let is_starting = frontend.host.service_status().stage == LifecycleStage::Starting;
     text.write_field("loading", u8::from(is_starting));
     text.write_field("rdb_bgsave_in_progress", 0);
     text.write_field("aof_enabled", 1);

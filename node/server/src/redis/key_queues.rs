@@ -36,9 +36,11 @@ use tokio_util::task::TaskTracker;
 
 use super::{
     caller_identity::RedisCaller,
-    contended_key_locks::{AdvisoryLocks, KeyAccess},
+    contended_key_locks::{AdvisoryLocks, KeyAccessKind},
     reply_queue::{RepliesWithMemoryLease, into_single_reply},
-    script_limits::{ScriptLimits, SlowRunPermit, cpu_deadline, try_reserve_reply_memory},
+    script_limits::{
+        ScriptResourceLimiter, SlowScriptPermit, cpu_deadline, try_reserve_reply_memory,
+    },
 };
 use crate::{
     host::Host,
@@ -106,7 +108,7 @@ struct ReplySender {
 type UnstartedQueue = (BucketAndKey, KeyQueue<ReplySender>);
 
 /// Separates the node's errors from its other responses. `None` means that the node has stopped.
-fn into_result(response: Option<Response>) -> Result<Response, ErrorBody> {
+fn node_response_to_result(response: Option<Response>) -> Result<Response, ErrorBody> {
     match response {
         Some(Response::Error(error)) => Err(error),
         Some(response) => Ok(response),
@@ -128,7 +130,7 @@ pub(super) struct KeyQueues {
     tasks: TaskTracker,
     /// The name of the bucket behind each Redis database.
     bucket_names: Vec<String>,
-    pub(super) quotas: ScriptLimits,
+    pub(super) quotas: ScriptResourceLimiter,
     /// Limits concurrent requests. Redis clients wait for a permit, because they do not retry rejections.
     /// They get a third of the node's request limit, which leaves capacity for the user's other clients.
     request_permits: FairSemaphore,
@@ -155,7 +157,7 @@ impl KeyQueues {
         Self {
             request_permits: FairSemaphore::new(host.buffers.budget.core_limits().requests_max / 3),
             contention: AdvisoryLocks::new(move |broadcast| relay.broadcast(broadcast.encode())),
-            quotas: ScriptLimits::new(host.clone()),
+            quotas: ScriptResourceLimiter::new(host.clone()),
             host,
             tasks,
             bucket_names,
@@ -245,7 +247,7 @@ impl KeyQueues {
     }
 
     /// True if the database is known to keep each key in one record.
-    pub(super) fn has_one_record_per_key(&self, number: u32) -> bool {
+    pub(super) fn is_non_collection_database(&self, number: u32) -> bool {
         let inner = self.lock_queue_table();
         inner
             .databases
@@ -260,7 +262,7 @@ impl KeyQueues {
         user: &Principal,
         request: Request,
     ) -> Result<Response, ErrorBody> {
-        into_result(
+        node_response_to_result(
             self.host
                 .reserve_memory_and_submit(request, user)
                 .await
@@ -270,7 +272,7 @@ impl KeyQueues {
 
     /// Queues Redis commands that are applied to one key atomically. The submissions for a key run in
     /// the order in which they were queued.
-    pub(super) fn submit(
+    pub(super) fn submit_key_commands(
         self: &Arc<Self>,
         caller: &Arc<RedisCaller>,
         database: &Database,
@@ -286,8 +288,9 @@ impl KeyQueues {
         receiver
     }
 
-    /// Like [`submit`](Self::submit) for each step, but the requests for idle keys share messages and syncs.
-    pub(super) fn submit_many(
+    /// Like [`submit_key_commands`](Self::submit_key_commands) for each step, but the requests for idle keys
+    /// share messages and syncs.
+    pub(super) fn submit_for_many_keys(
         self: &Arc<Self>,
         caller: &Arc<RedisCaller>,
         database: &Database,
@@ -370,10 +373,10 @@ impl KeyQueues {
         step: KeyCommand,
     ) -> Result<(Reply, ByteLease), Reply> {
         let mut lease = caller.reply_pool.reserve_without_waiting(0);
-        let mut slow: Option<SlowRunPermit> = None;
+        let mut slow: Option<SlowScriptPermit> = None;
         loop {
             let steps = [step.clone()];
-            let mut env = CommandEnv::new(self.random());
+            let mut env = CommandEnv::new(self.random_u64());
             env.time_ms = self.host.cluster_time_ms();
             let run = move || {
                 env.deadline = Some(cpu_deadline(slow.as_ref()));
@@ -404,13 +407,13 @@ impl KeyQueues {
         (queue_key, mut queue): UnstartedQueue,
         opener: Arc<RedisCaller>,
     ) {
-        let mut env = CommandEnv::new(self.random());
+        let mut env = CommandEnv::new(self.random_u64());
         let mut response = None;
         let mut contender =
             self.contention
                 .lock_handle_for_key(&queue_key.0, &queue_key.1, env.random());
-        let mut slow: Option<SlowRunPermit> = None;
-        while let Some(jobs) = self.take_submissions(&queue_key, response.is_none()) {
+        let mut slow: Option<SlowScriptPermit> = None;
+        while let Some(jobs) = self.take_submitted_commands(&queue_key, response.is_none()) {
             for job in jobs {
                 env.ttl_ms = job.waiter.ttl_ms;
                 env.value_bytes_max = job.waiter.value_bytes_max;
@@ -465,7 +468,7 @@ impl KeyQueues {
             response = match progress.request {
                 Some(mut request) => {
                     if contender
-                        .wait_for_turn(KeyAccess::for_request(&request, queue.conflict_count()))
+                        .wait_for_turn(KeyAccessKind::for_request(&request, queue.conflict_count()))
                         .await
                     {
                         request = queue.discard_write_and_reread().unwrap_or(request);
@@ -485,7 +488,7 @@ impl KeyQueues {
 
     /// Takes the newly submitted Redis commands for a key. Returns `None` if there are none and the
     /// queue is idle; the key's task must then end.
-    fn take_submissions(
+    fn take_submitted_commands(
         &self,
         queue_key: &BucketAndKey,
         is_idle: bool,
@@ -610,7 +613,7 @@ impl KeyQueues {
         Ok(used.map(|(number, _)| number).collect())
     }
 
-    pub(super) fn random(&self) -> u64 {
+    pub(super) fn random_u64(&self) -> u64 {
         self.lock_queue_table().env.random()
     }
 

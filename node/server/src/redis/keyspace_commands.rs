@@ -29,7 +29,7 @@ use super::{
 use crate::{
     config::REDIS_DATABASES,
     memory::pool::ByteLease,
-    net::buffer_pools::{MEMORY_WAIT, reserve_with_timeout},
+    net::buffer_pools::{MEMORY_WAIT_TIMEOUT, reserve_with_timeout},
 };
 
 /// The maximum number of keys in one page of a listing.
@@ -72,13 +72,13 @@ fn matches_keyword(option: &[u8], word: &str) -> bool {
 }
 
 /// Returns true for the options `SYNC` and `ASYNC` of `FLUSHDB`, which have no effect here.
-fn is_flush_mode(option: &Bytes) -> bool {
+fn is_sync_or_async_option(option: &Bytes) -> bool {
     matches_keyword(option, "async") || matches_keyword(option, "sync")
 }
 
 impl RedisSession {
     /// Runs a Redis command on several or all keys. The connection's earlier commands must have finished.
-    pub(super) async fn on_keyspace(
+    pub(super) async fn on_keyspace_command(
         &self,
         command: KeyspaceCommand,
         args: &[Bytes],
@@ -92,7 +92,7 @@ impl RedisSession {
             KeyspaceCommand::Scan => self.on_scan(&database, args).await,
             KeyspaceCommand::RandomKey => self.random_key(&database).await,
             KeyspaceCommand::FlushDb | KeyspaceCommand::FlushAll
-                if !matches!(args, [] | [_]) || !args.iter().all(is_flush_mode) =>
+                if !matches!(args, [] | [_]) || !args.iter().all(is_sync_or_async_option) =>
             {
                 Err(syntax_error())
             }
@@ -151,10 +151,10 @@ impl RedisSession {
         from: u64,
         limit: u32,
     ) -> Result<ScanPage, Reply> {
-        self.check_may_continue()?;
+        self.check_command_may_continue()?;
         let limit = limit.clamp(PAGE_KEYS_MIN, PAGE_KEYS_MAX);
         let expected = reserve_with_timeout(
-            &self.frontend.page_pool.user_share(&self.caller.user),
+            &self.frontend.page_pool.sub_pool_for_user(&self.caller.user),
             limit as usize * KEY_BYTES_MAX,
         )
         .await;
@@ -200,7 +200,7 @@ impl RedisSession {
                 .host
                 .buffers
                 .responses
-                .user_share(&self.caller.user)
+                .sub_pool_for_user(&self.caller.user)
                 .reserve_without_waiting(argv_memory_bytes(&keys)),
             next_token: reply.cursor.as_ref().and_then(next).unwrap_or(0),
             keys,
@@ -246,7 +246,7 @@ impl RedisSession {
         // Wait for memory only before holding any, or concurrent listings could deadlock. If the wait times
         // out, a small reply still fits.
         let pool = &self.caller.reply_pool;
-        let reserved = timeout(MEMORY_WAIT, pool.reserve(0)).await;
+        let reserved = timeout(MEMORY_WAIT_TIMEOUT, pool.reserve(0)).await;
         let mut lease = reserved.unwrap_or_else(|_| pool.reserve_without_waiting(0));
         loop {
             let page = self.list_key_page(database, from, PAGE_KEYS_MAX).await?;
@@ -393,7 +393,7 @@ impl RedisSession {
     }
 
     async fn random_key(&self, database: &Arc<Database>) -> Result<Reply, Reply> {
-        let random_token = self.frontend.key_queues.random();
+        let random_token = self.frontend.key_queues.random_u64();
         for mut from in [random_token, 0] {
             // Keep fetching pages: a page can be empty although keys follow, if other buckets have
             // many records.
@@ -413,7 +413,7 @@ impl RedisSession {
 
     async fn flush_database(&self, database: &Arc<Database>) -> Result<Reply, Reply> {
         let entry = self.begin_audit_entry(format!("flush {}", database.bucket))?;
-        let outcome = self.delete_all(database).await;
+        let outcome = self.delete_all_keys(database).await;
         if let Err(Reply::Error(why)) = &outcome {
             entry.log_outcome(Some(why));
         } else {
@@ -422,7 +422,7 @@ impl RedisSession {
         outcome
     }
 
-    async fn delete_all(&self, database: &Arc<Database>) -> Result<Reply, Reply> {
+    async fn delete_all_keys(&self, database: &Arc<Database>) -> Result<Reply, Reply> {
         // Carry each page's result over, so that a later error reports that some keys may have been deleted.
         let mut replies = Vec::new();
         let mut from = 0;
@@ -503,14 +503,16 @@ impl RedisSession {
         let stored = version.value.clone().unwrap_or_default();
         let step = KeyCommand::write_copy_destination(stored, version.expires_at_ms, replaces);
         let destination = Name::from_key(args[1].clone());
-        Ok(await_single_reply(self.frontend.key_queues.submit(
-            &self.caller,
-            &target,
-            destination,
-            vec![step],
-            None,
-        ))
-        .await)
+        Ok(
+            await_single_reply(self.frontend.key_queues.submit_key_commands(
+                &self.caller,
+                &target,
+                destination,
+                vec![step],
+                None,
+            ))
+            .await,
+        )
     }
 
     /// `MEMORY USAGE KEY`: the bytes that each replica stores for a key.
@@ -562,7 +564,7 @@ impl RedisSession {
         // Combine the sets one at a time, so that only the partial result and one more set are in memory.
         let mut sets = Vec::new();
         for (count, key) in (1..).zip(keys.chunks(1)) {
-            self.check_may_continue()?;
+            self.check_command_may_continue()?;
             sets.extend(self.run_on_each_key(database, &SMEMBERS, key).await);
             let members_max = if count == keys.len() {
                 members_max
@@ -649,10 +651,10 @@ impl RedisSession {
         check_key_length(key)?;
         let name = Name::from_key(key.clone());
         let steps = vec![KeyCommand::causal_put(value.clone(), context)];
-        let receiver = self
-            .frontend
-            .key_queues
-            .submit(&self.caller, database, name, steps, None);
+        let receiver =
+            self.frontend
+                .key_queues
+                .submit_key_commands(&self.caller, database, name, steps, None);
         Ok(await_single_reply(receiver).await)
     }
 }

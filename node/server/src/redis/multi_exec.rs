@@ -12,7 +12,7 @@ use quorate_wire::Name;
 
 use super::{
     authorization::required_database_role,
-    dispatch::TransactionNesting,
+    dispatch::InsideOrOutsideMulti,
     key_queues::Database,
     reply_queue::{PendingReply, await_replies},
     session::RedisSession,
@@ -134,7 +134,7 @@ impl RedisSession {
         database.kind.check_plain_value_bucket("multi")?;
         check_key_length(&key)?;
         let steps = self.to_key_commands(&database, &queued).await;
-        let receiver = self.frontend.key_queues.submit(
+        let receiver = self.frontend.key_queues.submit_key_commands(
             &self.caller,
             &database,
             Name::from_key(key),
@@ -184,7 +184,7 @@ impl RedisSession {
             .host
             .buffers
             .responses
-            .user_share(&self.caller.user)
+            .sub_pool_for_user(&self.caller.user)
             .reserve_without_waiting(0);
         while let Some(first) = remaining.next() {
             let before = all.len();
@@ -198,7 +198,7 @@ impl RedisSession {
                     .await;
                 all.extend(done.unwrap_or_else(|error| vec![error; group.len()]));
                 let bytes = all[before..].iter().map(Reply::memory_bytes).sum();
-                lease.grow(bytes);
+                lease.grow_without_waiting(bytes);
                 bytes_left = bytes_left.saturating_sub(bytes);
             } else {
                 all.push(
@@ -228,7 +228,7 @@ impl RedisSession {
         check_key_length(&key)?;
         let database = self.selected_database().await?;
         let steps = self.to_key_commands(&database, group).await;
-        let receiver = self.frontend.key_queues.submit(
+        let receiver = self.frontend.key_queues.submit_key_commands(
             &self.caller,
             &database,
             Name::from_key(key),
@@ -247,7 +247,7 @@ impl RedisSession {
     ) -> Reply {
         let begun = match self.check_batch_may_continue(*bytes_left, lease).await {
             Ok(()) => {
-                self.dispatch(command, &argv, TransactionNesting::InTransaction)
+                self.dispatch(command, &argv, InsideOrOutsideMulti::InTransaction)
                     .await
             }
             Err(error) => Err(error),
@@ -256,7 +256,7 @@ impl RedisSession {
             .unwrap_or_else(PendingReply::Ready)
             .await_reply()
             .await;
-        lease.grow(reply.memory_bytes());
+        lease.grow_without_waiting(reply.memory_bytes());
         *bytes_left = bytes_left.saturating_sub(reply.memory_bytes());
         reply
     }
@@ -274,7 +274,7 @@ impl RedisSession {
         self.frontend
             .await_reply_memory(&self.caller, lease)
             .await?;
-        self.check_may_continue()
+        self.check_command_may_continue()
     }
 
     /// Converts the commands that have a key to steps. An invalid one becomes a step that returns its error.

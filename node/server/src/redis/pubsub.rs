@@ -10,19 +10,21 @@ use quorate_redis::{
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use super::pubsub_channels::{Channels, Mailbox, QueuedMessage, check_name_length};
+use super::pubsub_channels::{
+    QueuedMessage, SubscriberMailbox, SubscriptionRegistry, check_name_length,
+};
 
 /// The maximum number of names per command, because all their confirmations are buffered together.
 const CHANNELS_PER_COMMAND_MAX: usize = 16 << 10;
 
 /// The subscriptions of one connection. They end when it is dropped.
 pub(super) struct Subscriber {
-    channels: Arc<Channels>,
+    channels: Arc<SubscriptionRegistry>,
     /// The user for whom new subscriptions count.
     pub(super) user: String,
     overflowed: CancellationToken,
     /// Created by the first subscription.
-    mailbox: Option<(Mailbox, mpsc::UnboundedReceiver<QueuedMessage>)>,
+    mailbox: Option<(SubscriberMailbox, mpsc::UnboundedReceiver<QueuedMessage>)>,
     /// The subscribed names of each topic.
     subscriptions: [BTreeSet<Bytes>; 3],
     /// The bytes charged for this connection's subscriptions.
@@ -30,7 +32,7 @@ pub(super) struct Subscriber {
 }
 
 impl Subscriber {
-    pub(super) fn new(channels: Arc<Channels>) -> Self {
+    pub(super) fn new(channels: Arc<SubscriptionRegistry>) -> Self {
         Self {
             user: String::new(),
             channels,
@@ -65,7 +67,7 @@ impl Subscriber {
     }
 
     /// Handles `PING` on a subscribed RESP2 connection.
-    pub(super) fn pong(args: &[Bytes]) -> Result<Reply, Reply> {
+    pub(super) fn subscribed_ping_reply(args: &[Bytes]) -> Result<Reply, Reply> {
         if args.len() > 1 {
             return Err(Reply::wrong_arity("ping"));
         }
@@ -134,7 +136,7 @@ impl Subscriber {
     }
 
     /// Ends all subscriptions without confirmations, and drops the waiting messages.
-    pub(super) fn reset(&mut self) {
+    pub(super) fn unsubscribe_all_silently(&mut self) {
         let Some((mailbox, _receiver)) = self.mailbox.take() else {
             return;
         };
@@ -206,7 +208,7 @@ impl Subscriber {
 
 impl Drop for Subscriber {
     fn drop(&mut self) {
-        self.reset();
+        self.unsubscribe_all_silently();
     }
 }
 

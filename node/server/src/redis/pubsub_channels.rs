@@ -34,7 +34,7 @@ const CHANNEL_BYTES_MAX: usize = 1 << 10;
 const PATTERN_BYTES_MAX: usize = 256;
 const PAYLOAD_BYTES_MAX: usize = 1 << 20;
 /// The memory of a subscription, in addition to its name.
-const SUBSCRIPTION_BYTES: usize = 512;
+const SUBSCRIPTION_OVERHEAD_BYTES: usize = 512;
 /// Each byte of a pattern counts as this many, because every message is compared with every pattern.
 const PATTERN_COST_MULTIPLIER: usize = 256;
 /// The minimum length charged for a pattern, to cover its compiled form.
@@ -68,15 +68,18 @@ pub(super) fn check_name_length(topic: SubscriptionKind, name: &[u8]) -> Result<
 /// Returns the bytes charged for a subscription.
 fn subscription_bytes(topic: SubscriptionKind, name: &[u8]) -> usize {
     match topic {
-        SubscriptionKind::Channel | SubscriptionKind::Shard => SUBSCRIPTION_BYTES + name.len(),
+        SubscriptionKind::Channel | SubscriptionKind::Shard => {
+            SUBSCRIPTION_OVERHEAD_BYTES + name.len()
+        }
         SubscriptionKind::Pattern => {
-            SUBSCRIPTION_BYTES + PATTERN_COST_MULTIPLIER * name.len().max(PATTERN_BYTES_MIN)
+            SUBSCRIPTION_OVERHEAD_BYTES
+                + PATTERN_COST_MULTIPLIER * name.len().max(PATTERN_BYTES_MIN)
         }
     }
 }
 
 /// A message for the subscribers of one channel or pattern.
-struct Delivery {
+struct MessageForSubscribers {
     message: PubSubMessage,
     pattern: Option<Bytes>,
     /// The value of `ChannelTable::byte_offset` when the message arrived.
@@ -84,14 +87,14 @@ struct Delivery {
     _lease: ByteLease,
 }
 
-impl Delivery {
+impl MessageForSubscribers {
     fn memory_bytes(&self) -> usize {
         MESSAGE_OVERHEAD_BYTES + self.message.channel.len() + self.message.payload.len()
     }
 }
 
 /// The size and age of one subscriber's unread messages.
-struct Backlog {
+struct SubscriberBacklogStats {
     bytes: AtomicUsize,
     /// A position at or before the oldest unread message.
     byte_offset: AtomicU64,
@@ -100,14 +103,14 @@ struct Backlog {
 
 /// A message for one connection. It is part of the connection's backlog until it is dropped.
 pub(super) struct QueuedMessage {
-    delivery: Arc<Delivery>,
-    backlog: Arc<Backlog>,
+    delivery: Arc<MessageForSubscribers>,
+    backlog: Arc<SubscriberBacklogStats>,
 }
 
 impl QueuedMessage {
     /// Returns the subscriber's reply. The message stays in the backlog until the reply has been written.
     pub(super) fn into_reply(self) -> Reply {
-        let Delivery {
+        let MessageForSubscribers {
             message, pattern, ..
         } = &*self.delivery;
         let word = |word: &'static str| Reply::Bulk(word.into());
@@ -143,22 +146,22 @@ impl Drop for QueuedMessage {
 
 /// The sending end of one subscribed connection's message queue.
 #[derive(Clone)]
-pub(super) struct Mailbox {
+pub(super) struct SubscriberMailbox {
     id: u64,
     sender: mpsc::UnboundedSender<QueuedMessage>,
-    backlog: Arc<Backlog>,
+    backlog: Arc<SubscriberBacklogStats>,
 }
 
 #[derive(Default)]
 struct ChannelTable {
     /// For each topic and name: the subscribers, in the order of their ids.
-    subscribers: [BTreeMap<Bytes, Vec<(Mailbox, ByteLease)>>; 3],
+    subscribers: [BTreeMap<Bytes, Vec<(SubscriberMailbox, ByteLease)>>; 3],
     /// The compiled form of each subscribed pattern.
     globs: BTreeMap<Bytes, Arc<Glob>>,
     /// The sum of the lengths of the distinct patterns.
     pattern_bytes: usize,
     /// All backlogs, also those of connections that are closing and still hold messages.
-    backlogs: Vec<Weak<Backlog>>,
+    backlogs: Vec<Weak<SubscriberBacklogStats>>,
     last_mailbox_id: u64,
     /// The running total of bytes charged to the backlog pool, which measures the age of messages.
     byte_offset: u64,
@@ -172,7 +175,7 @@ impl ChannelTable {
 }
 
 /// The subscriptions of all Redis connections of this node.
-pub(super) struct Channels {
+pub(super) struct SubscriptionRegistry {
     table: Mutex<ChannelTable>,
     /// The memory for subscriptions.
     subscription_pool: Arc<BytePool>,
@@ -182,7 +185,7 @@ pub(super) struct Channels {
     on_limit: Box<dyn Fn(Limit) + Send + Sync>,
 }
 
-impl Channels {
+impl SubscriptionRegistry {
     /// Returns a table without subscriptions. `on_limit` counts that a limit was reached.
     pub(super) fn new(
         budget: MemoryBudget,
@@ -190,7 +193,7 @@ impl Channels {
     ) -> Self {
         Self {
             table: Mutex::default(),
-            subscription_pool: BytePool::new(budget.subscription_bytes()),
+            subscription_pool: BytePool::new(budget.redis_subscription_bytes()),
             backlog_pool: BytePool::new(budget.pubsub_backlog_bytes()),
             matcher_permits: FairSemaphore::new(MATCHING_THREADS),
             on_limit: Box::new(on_limit),
@@ -215,9 +218,9 @@ impl Channels {
     pub(super) fn create_mailbox(
         &self,
         overflowed: CancellationToken,
-    ) -> (Mailbox, mpsc::UnboundedReceiver<QueuedMessage>) {
+    ) -> (SubscriberMailbox, mpsc::UnboundedReceiver<QueuedMessage>) {
         let (sender, receiver) = mpsc::unbounded_channel();
-        let backlog = Arc::new(Backlog {
+        let backlog = Arc::new(SubscriberBacklogStats {
             bytes: AtomicUsize::new(0),
             byte_offset: AtomicU64::new(0),
             overflowed,
@@ -233,7 +236,7 @@ impl Channels {
         table.last_mailbox_id += 1;
         let id = table.last_mailbox_id;
         (
-            Mailbox {
+            SubscriberMailbox {
                 id,
                 sender,
                 backlog,
@@ -247,7 +250,7 @@ impl Channels {
     pub(super) fn subscribe(
         &self,
         user: &str,
-        mailbox: &Mailbox,
+        mailbox: &SubscriberMailbox,
         charged_bytes: &mut usize,
         topic: SubscriptionKind,
         names: &BTreeSet<Bytes>,
@@ -257,7 +260,7 @@ impl Channels {
             .map(|name| subscription_bytes(topic, name))
             .sum();
         let table = &mut *self.lock_table();
-        let of_user = self.subscription_pool.user_share(user);
+        let of_user = self.subscription_pool.sub_pool_for_user(user);
         let exceeds_share =
             of_user.used() + weight > self.subscription_pool.max() / USER_SHARE_DIVISOR;
         if exceeds_share || self.subscription_pool.used() + weight > self.subscription_pool.max() {
@@ -304,7 +307,7 @@ impl Channels {
     /// Ends a subscription of a mailbox, and subtracts its charged bytes from `charged_bytes`.
     pub(super) fn unsubscribe(
         &self,
-        mailbox: &Mailbox,
+        mailbox: &SubscriberMailbox,
         charged_bytes: &mut usize,
         topic: SubscriptionKind,
         name: &[u8],
@@ -354,11 +357,11 @@ impl Channels {
         };
         host.publish(Broadcast::Published(message.clone()).encode())
             .await;
-        Ok(Reply::from_count(self.deliver(user, message).await))
+        Ok(Reply::from_count(self.deliver_locally(user, message).await))
     }
 
     /// Gives a message to the subscribers on this node, and returns their number. `user` has published it.
-    pub(super) async fn deliver(&self, user: &str, message: PubSubMessage) -> usize {
+    pub(super) async fn deliver_locally(&self, user: &str, message: PubSubMessage) -> usize {
         let patterns = if message.is_sharded {
             Vec::new()
         } else {
@@ -441,7 +444,7 @@ impl Channels {
                 MESSAGE_OVERHEAD_BYTES + subscribers.len() * size_of::<QueuedMessage>(),
             );
             table.byte_offset += lease.bytes() as u64;
-            let delivery = Arc::new(Delivery {
+            let delivery = Arc::new(MessageForSubscribers {
                 message: message.clone(),
                 pattern,
                 byte_offset: table.byte_offset,
@@ -462,7 +465,11 @@ impl Channels {
     }
 
     /// Puts a message into a mailbox. Returns false if its connection is closing.
-    fn push_to_mailbox(&self, mailbox: &Mailbox, delivery: &Arc<Delivery>) -> bool {
+    fn push_to_mailbox(
+        &self,
+        mailbox: &SubscriberMailbox,
+        delivery: &Arc<MessageForSubscribers>,
+    ) -> bool {
         let backlog = mailbox.backlog.clone();
         if backlog.overflowed.is_cancelled() {
             return false;
@@ -499,7 +506,7 @@ impl Channels {
         }
     }
 
-    fn disconnect_slow_subscriber(&self, backlog: &Backlog) {
+    fn disconnect_slow_subscriber(&self, backlog: &SubscriberBacklogStats) {
         let limit = Limit::RedisBacklog;
         (self.on_limit)(limit);
         tracing::warn!(%limit, "disconnecting a Redis subscriber that reads too slowly");

@@ -19,7 +19,7 @@ use crate::memory::pool::{ByteLease, BytePool, SMALL_LEASE_BYTES};
 /// The maximum size of one read-ahead chunk.
 const CHUNK_BYTES: usize = 64 << 10;
 /// How long a stalled connection waits for memory to read ahead. Then the rest of its pipeline is discarded.
-const MEMORY_TIMEOUT: Duration = Duration::from_secs(3);
+const MEMORY_WAIT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Once a command has run this long, the connection checks whether its client has disconnected.
 const DISCONNECT_CHECK_AFTER: Duration = Duration::from_secs(1);
@@ -86,7 +86,7 @@ impl<R: AsyncRead + Unpin> ReadAheadInput<R> {
     }
 
     /// Drops what was read ahead. From now on, input is discarded.
-    pub(super) fn close(&mut self) {
+    pub(super) fn discard_further_input(&mut self) {
         self.buffered.clear();
         self.end = Some(InputEndReason::Closed);
     }
@@ -118,7 +118,7 @@ impl<R: AsyncRead + Unpin> ReadAheadInput<R> {
                         _ = self.pool.reserve(0) => {}
                     }
                 };
-                if timeout(MEMORY_TIMEOUT, unblocked).await.is_err() {
+                if timeout(MEMORY_WAIT_TIMEOUT, unblocked).await.is_err() {
                     self.end = Some(InputEndReason::Overflowed);
                 }
                 continue;
@@ -147,11 +147,17 @@ const fn memory_cost(chunk: &Bytes) -> usize {
 mod tests {
     use tokio::io::{AsyncWriteExt as _, DuplexStream, duplex};
 
-    use super::{super::reply_queue::StallCounter, *};
+    use super::{super::reply_queue::BlockedOperationCounter, *};
 
-    fn input(pool_bytes: usize) -> (DuplexStream, ReadAheadInput<DuplexStream>, StallCounter) {
+    fn input(
+        pool_bytes: usize,
+    ) -> (
+        DuplexStream,
+        ReadAheadInput<DuplexStream>,
+        BlockedOperationCounter,
+    ) {
         let (client, server) = duplex(1 << 10);
-        let stalls = StallCounter::default();
+        let stalls = BlockedOperationCounter::default();
         let input = ReadAheadInput::new(
             server,
             BytePool::new(pool_bytes),
@@ -174,7 +180,7 @@ mod tests {
     async fn stalled_connection_buffers_input_and_detects_disconnect() {
         let (mut client, mut input, stalls) = input(1 << 20);
         let sent: Vec<u8> = (0..=250).cycle().take(100_000).collect();
-        let _stall = stalls.begin_stall();
+        let _stall = stalls.mark_connection_stalled();
         let disconnected = input.disconnected.clone();
         let leave = async {
             client.write_all(&sent).await.unwrap();
@@ -193,7 +199,7 @@ mod tests {
     async fn pipeline_overflow_discards_input_without_blocking_client() {
         let (mut client, mut input, stalls) = input(50_000);
         let sent: Vec<u8> = (0..=250).cycle().take(200_000).collect();
-        let _stall = stalls.begin_stall();
+        let _stall = stalls.mark_connection_stalled();
         input
             .read_ahead_during(client.write_all(&sent))
             .await

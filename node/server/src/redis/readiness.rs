@@ -32,10 +32,10 @@ use crate::{
     access::Port,
     host::{
         Host,
-        service_status::{ServiceStage, ServiceStatus},
+        service_status::{LifecycleStage, ServiceStatus},
     },
     net::{
-        advertised_address::OwnAddress,
+        advertised_address::ClientFacingAddress,
         listener::{BACKLOG, accept},
     },
 };
@@ -50,7 +50,7 @@ pub(super) struct Readiness {
     host: Arc<Host>,
     /// The name of the bucket behind each Redis database.
     buckets: Vec<String>,
-    pub(super) address: OwnAddress,
+    pub(super) address: ClientFacingAddress,
     stop: CancellationToken,
     /// Cancelled to close the open connections. A new token replaces it when connections may stay again.
     closing: Mutex<CancellationToken>,
@@ -61,7 +61,7 @@ impl Readiness {
     pub(super) fn new(
         host: Arc<Host>,
         buckets: Vec<String>,
-        address: OwnAddress,
+        address: ClientFacingAddress,
         stop: CancellationToken,
     ) -> Self {
         Self {
@@ -74,13 +74,13 @@ impl Readiness {
         }
     }
 
-    fn lock_closing_token(&self) -> MutexGuard<'_, CancellationToken> {
+    fn lock_close_signal(&self) -> MutexGuard<'_, CancellationToken> {
         self.closing.lock().expect("a panic ends the process")
     }
 
     /// Returns the token that is cancelled when the connections that are open now have to close.
-    pub(super) fn closing_token(&self) -> CancellationToken {
-        self.lock_closing_token().clone()
+    pub(super) fn close_connections_signal(&self) -> CancellationToken {
+        self.lock_close_signal().clone()
     }
 
     /// Returns the bucket of a database, if it exists.
@@ -109,13 +109,13 @@ impl Readiness {
     ) -> Result<(), Reply> {
         let name = &self.host.name;
         Err(Reply::Error(match service.stage {
-            ServiceStage::Starting => {
+            LifecycleStage::Starting => {
                 format!("LOADING {name} has just started and is not ready yet")
             }
-            ServiceStage::Draining | ServiceStage::Drained => {
+            LifecycleStage::Draining | LifecycleStage::Drained => {
                 format!("LOADING {name} is drained or stopping: use another node")
             }
-            ServiceStage::Ready => match self.host.critical_condition() {
+            LifecycleStage::Ready => match self.host.critical_condition() {
                 Some(condition) => format!("CLUSTERDOWN use another node: {}", condition.message),
                 None => return self.check_quorum(buckets),
             },
@@ -130,7 +130,7 @@ impl Readiness {
         // The first command creates a missing bucket, which needs a majority of all members.
         if self
             .host
-            .has_quorum(buckets)
+            .has_quorum_in_any_bucket(buckets)
             .unwrap_or(members < 2 * reachable)
         {
             return Ok(());
@@ -152,14 +152,14 @@ impl Readiness {
                 let offer = self.address.advertised().filter(|_| is_ready);
                 self.host.advertise_address(ClientProtocol::Redis, offer);
             }
-            let is_drained = service.stage == ServiceStage::Drained;
-            let has_lost_quorum = was_ready && !is_ready && service.stage == ServiceStage::Ready;
+            let is_drained = service.stage == LifecycleStage::Drained;
+            let has_lost_quorum = was_ready && !is_ready && service.stage == LifecycleStage::Ready;
             if is_drained || has_lost_quorum {
-                self.lock_closing_token().cancel();
+                self.lock_close_signal().cancel();
             }
             // Replace the token before reopening the listener, or the first connections would be closed.
-            if !is_drained && self.lock_closing_token().is_cancelled() {
-                *self.lock_closing_token() = self.stop.child_token();
+            if !is_drained && self.lock_close_signal().is_cancelled() {
+                *self.lock_close_signal() = self.stop.child_token();
             }
             self.is_drained
                 .send_if_modified(|was| std::mem::replace(was, is_drained) != is_drained);
@@ -176,7 +176,7 @@ impl Readiness {
     ///
     /// While the node is drained, there is no listener. Only "connection refused" makes a client try the
     /// next address of a name.
-    pub(super) async fn accept(
+    pub(super) async fn accept_unless_drained(
         &self,
         listener: &mut Option<TcpListener>,
     ) -> Option<(TcpStream, SocketAddr)> {

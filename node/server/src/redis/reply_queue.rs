@@ -84,25 +84,25 @@ impl PendingReply {
 }
 
 /// The sending half of a connection's queue of replies, which its session holds.
-pub(super) struct Outbox {
+pub(super) struct ReplyQueueSender {
     sender: mpsc::Sender<(u8, PendingReply)>,
     sent: u64,
     completed: watch::Receiver<u64>,
 }
 
-/// The receiving half of an [`Outbox`], held by the connection's writer task.
-pub(super) struct OutboxReceiver {
+/// The receiving half of an [`ReplyQueueSender`], held by the connection's writer task.
+pub(super) struct ReplyQueueReceiver {
     /// Pending replies, each with its RESP version.
     pub(super) replies: mpsc::Receiver<(u8, PendingReply)>,
     /// The number of replies that have completed so far.
     pub(super) completed: watch::Sender<u64>,
 }
 
-impl Outbox {
-    pub(super) fn new() -> (Self, OutboxReceiver) {
+impl ReplyQueueSender {
+    pub(super) fn new() -> (Self, ReplyQueueReceiver) {
         let (sender, replies) = mpsc::channel(PIPELINE_MAX);
         let (counter, completed) = watch::channel(0);
-        let outgoing = OutboxReceiver {
+        let outgoing = ReplyQueueReceiver {
             replies,
             completed: counter,
         };
@@ -131,12 +131,12 @@ impl Outbox {
     }
 
     /// Returns how many replies were ever queued.
-    pub(super) const fn total_queued(&self) -> u64 {
+    pub(super) const fn replies_ever_queued(&self) -> u64 {
         self.sent
     }
 
     /// True if the first `count` replies are complete.
-    pub(super) fn has_completed_replies(&self, count: u64) -> bool {
+    pub(super) fn are_replies_complete_up_to(&self, count: u64) -> bool {
         count <= *self.completed.borrow()
     }
 
@@ -156,15 +156,15 @@ impl Outbox {
 /// Counts the blocked writes and blocking pops on a connection. While there are any, the connection reads
 /// ahead.
 #[derive(Clone, Default)]
-pub(super) struct StallCounter(Arc<watch::Sender<usize>>);
+pub(super) struct BlockedOperationCounter(Arc<watch::Sender<usize>>);
 
 /// Marks a connection as stalled until it is dropped.
-pub(super) struct StallGuard(StallCounter);
+pub(super) struct StalledConnectionGuard(BlockedOperationCounter);
 
-impl StallCounter {
-    pub(super) fn begin_stall(&self) -> StallGuard {
+impl BlockedOperationCounter {
+    pub(super) fn mark_connection_stalled(&self) -> StalledConnectionGuard {
         self.0.send_modify(|count| *count += 1);
-        StallGuard(self.clone())
+        StalledConnectionGuard(self.clone())
     }
 
     pub(super) fn watch_stall_count(&self) -> watch::Receiver<usize> {
@@ -172,7 +172,7 @@ impl StallCounter {
     }
 }
 
-impl Drop for StallGuard {
+impl Drop for StalledConnectionGuard {
     fn drop(&mut self) {
         self.0.0.send_modify(|count| *count -= 1);
     }

@@ -38,7 +38,7 @@ pub(super) const FIRST_TIME_SLICE: Duration = Duration::from_millis(20);
 const REPLY_POOL_DIVISOR: usize = 4;
 
 /// The threads and the memory for expensive commands.
-pub(super) struct ScriptLimits {
+pub(super) struct ScriptResourceLimiter {
     host: Arc<Host>,
     threads: FairSemaphore,
     slow_threads: FairSemaphore,
@@ -49,12 +49,12 @@ pub(super) struct ScriptLimits {
 }
 
 /// The right to run for longer than [`FIRST_TIME_SLICE`].
-pub(super) struct SlowRunPermit {
+pub(super) struct SlowScriptPermit {
     disconnected: CancellationToken,
     _permits: [Permit; 2],
 }
 
-impl ScriptLimits {
+impl ScriptResourceLimiter {
     pub(super) fn new(host: Arc<Host>) -> Self {
         Self {
             threads: FairSemaphore::new(THREADS_MAX),
@@ -89,8 +89,8 @@ impl ScriptLimits {
         caller: &RedisCaller,
         shortage: ScriptDeferReason,
         lease: &mut ByteLease,
-        slow: Option<SlowRunPermit>,
-    ) -> Result<Option<SlowRunPermit>, ErrorBody> {
+        slow: Option<SlowScriptPermit>,
+    ) -> Result<Option<SlowScriptPermit>, ErrorBody> {
         if slow.is_some()
             && shortage == ScriptDeferReason::Time
             && !caller.disconnected.is_cancelled()
@@ -122,7 +122,7 @@ impl ScriptLimits {
             caller.aborted.cancel();
             return Err(client_gone_error());
         };
-        Ok(Some(SlowRunPermit {
+        Ok(Some(SlowScriptPermit {
             disconnected: caller.disconnected.clone(),
             _permits: permits,
         }))
@@ -136,13 +136,13 @@ pub(super) fn try_reserve_reply_memory(lease: &mut ByteLease, bytes: usize) -> b
 
 /// Returns the deadline of a run on this thread, which gets only the first time slice unless it has the
 /// permit.
-pub(super) fn cpu_deadline(slow: Option<&SlowRunPermit>) -> Arc<dyn ExecutionDeadline> {
+pub(super) fn cpu_deadline(slow: Option<&SlowScriptPermit>) -> Arc<dyn ExecutionDeadline> {
     let time = if slow.is_some() {
         SLOW_TIME_SLICE
     } else {
         FIRST_TIME_SLICE
     };
-    Arc::new(ThreadDeadline {
+    Arc::new(CpuTimeDeadline {
         disconnected: slow.map(|permit| permit.disconnected.clone()),
         cpu_time_limit: thread_cpu_time() + time,
         next_check: Mutex::new(Instant::now() + time),
@@ -151,7 +151,7 @@ pub(super) fn cpu_deadline(slow: Option<&SlowRunPermit>) -> Arc<dyn ExecutionDea
 
 /// Counts CPU time, so that a short script does not seem slow on a busy machine.
 #[derive(Debug)]
-struct ThreadDeadline {
+struct CpuTimeDeadline {
     /// Ends a slow run early.
     disconnected: Option<CancellationToken>,
     cpu_time_limit: Duration,
@@ -159,7 +159,7 @@ struct ThreadDeadline {
     next_check: Mutex<Instant>,
 }
 
-impl ExecutionDeadline for ThreadDeadline {
+impl ExecutionDeadline for CpuTimeDeadline {
     fn is_hard_deadline(&self) -> bool {
         self.disconnected.is_some()
     }

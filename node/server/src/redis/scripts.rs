@@ -36,7 +36,7 @@ const TIME_MAX: Duration = Duration::from_secs(2);
 
 /// The time that the slow scripts of one connection have taken since it last had none in progress.
 #[derive(Clone, Default)]
-pub(super) struct SlowScriptTime(Arc<AtomicU64>);
+pub(super) struct TimeSpentInSlowScripts(Arc<AtomicU64>);
 
 /// A deadline that has already passed, which rolls a script back and defers it to a slow thread.
 #[derive(Debug)]
@@ -48,7 +48,7 @@ impl ExecutionDeadline for ExpiredDeadline {
     }
 }
 
-impl SlowScriptTime {
+impl TimeSpentInSlowScripts {
     pub(super) fn is_zero(&self) -> bool {
         self.0.load(Ordering::Relaxed) == 0
     }
@@ -123,11 +123,11 @@ fn compile(source: Bytes) -> Result<Script, Reply> {
 
 /// Each user's compiled scripts, by SHA-1. They are neither persisted nor replicated, because clients resend
 /// a script after `NOSCRIPT`.
-pub(super) struct Scripts(Mutex<ScriptCache>);
+pub(super) struct CompiledScripts(Mutex<ScriptCache>);
 
 type ScriptCache = FairCache<String, Arc<Script>>;
 
-impl Scripts {
+impl CompiledScripts {
     pub(super) fn new() -> Self {
         Self(Mutex::new(FairCache::new(CACHE_BYTES)))
     }

@@ -28,12 +28,13 @@ use super::{
     authorization,
     caller_identity::{RedisCaller, client_gone_error},
     key_queues::Database,
-    pipeline_order::KeyFootprint,
+    pipeline_order::PipelinedKeyAccess,
     pubsub::Subscriber,
     reply_queue::{
-        Disconnect, Outbox, PendingReply, RepliesWithMemoryLease, StallCounter, await_single_reply,
+        BlockedOperationCounter, Disconnect, PendingReply, RepliesWithMemoryLease,
+        ReplyQueueSender, await_single_reply,
     },
-    scripts::SlowScriptTime,
+    scripts::TimeSpentInSlowScripts,
     server_commands::{self, ClientState},
     shared_state::RedisFrontend,
     transaction::{QueuedBytes, Transaction, WatchState},
@@ -46,7 +47,7 @@ use crate::{
     config::{PipelineOrdering, REDIS_DATABASES},
     memory::pool::SMALL_LEASE_BYTES,
     net::buffer_pools::TINY_RESPONSE_BYTES,
-    observe::audit::{self, AuditEntry},
+    observe::audit::{self, PendingAuditEntry},
 };
 
 /// The maximum number of steps of one command that are in progress at a time.
@@ -64,8 +65,8 @@ const COMMAND_TIMEOUT: Duration = Duration::from_mins(1);
 pub(super) struct RedisSession {
     pub(super) frontend: Arc<RedisFrontend>,
     transport: TransportSecurity,
-    pub(super) outbox: Outbox,
-    pub(super) stalls: StallCounter,
+    pub(super) outbox: ReplyQueueSender,
+    pub(super) stalls: BlockedOperationCounter,
     /// Cancelled when the node closes all its connections.
     pub(super) closing: CancellationToken,
     pub(super) caller: Arc<RedisCaller>,
@@ -84,8 +85,8 @@ pub(super) struct RedisSession {
     /// True if the current command has no effect but its reply.
     is_read_only: bool,
     /// The footprint of the commands in progress, and the reply count at which they have all completed.
-    in_flight: Option<(KeyFootprint, u64)>,
-    slow_script_time: SlowScriptTime,
+    in_flight: Option<(PipelinedKeyAccess, u64)>,
+    slow_script_time: TimeSpentInSlowScripts,
 }
 
 fn verbatim_error_reply(message: &str) -> Reply {
@@ -101,15 +102,15 @@ impl RedisSession {
         frontend: Arc<RedisFrontend>,
         handle: Arc<ConnectionHandle>,
         transport: TransportSecurity,
-        outbox: Outbox,
-        stalls: StallCounter,
+        outbox: ReplyQueueSender,
+        stalls: BlockedOperationCounter,
     ) -> Self {
         Self {
             client: ClientState::new(frontend.next_session_id()),
             access_changes: frontend.host.access_changed.subscribe(),
             database_role: None,
             subscriber: Subscriber::new(frontend.channels.clone()),
-            closing: frontend.readiness.closing_token(),
+            closing: frontend.readiness.close_connections_signal(),
             caller: Arc::new(RedisCaller::new(
                 frontend.key_queues.quotas.reply_pool.clone(),
                 &handle.closing,
@@ -125,7 +126,7 @@ impl RedisSession {
             transaction: None,
             watch: WatchState::Unwatched,
             in_flight: None,
-            slow_script_time: SlowScriptTime::default(),
+            slow_script_time: TimeSpentInSlowScripts::default(),
         }
     }
 
@@ -173,7 +174,7 @@ impl RedisSession {
             .as_mut()
             .filter(|_| !command.has_flag(CommandFlag::Immediate))
         {
-            let queued = open.push(command, argv, &self.watch, self.frontend.multi);
+            let queued = open.queue_command(command, argv, &self.watch, self.frontend.multi);
             open.is_aborted |= queued.is_err();
             return self
                 .queue_reply(queued.err().unwrap_or(Reply::Simple("QUEUED")))
@@ -264,7 +265,7 @@ impl RedisSession {
     }
 
     /// Runs `PUBSUB`, and leaves out the channels that the user may not read.
-    pub(super) async fn describe_channels(&self, args: &[Bytes]) -> Result<Reply, Reply> {
+    pub(super) async fn on_pubsub_introspection(&self, args: &[Bytes]) -> Result<Reply, Reply> {
         let mut reply = self
             .frontend
             .channels
@@ -320,8 +321,8 @@ impl RedisSession {
     }
 
     /// Begins an entry of the audit log for this connection's user.
-    pub(super) fn begin_audit_entry(&self, action: String) -> Result<AuditEntry, Reply> {
-        Ok(AuditEntry::begin(self.principal()?, action))
+    pub(super) fn begin_audit_entry(&self, action: String) -> Result<PendingAuditEntry, Reply> {
+        Ok(PendingAuditEntry::begin(self.principal()?, action))
     }
 
     /// Waits for the earlier pipelined commands, if overtaking them could be observed.
@@ -351,23 +352,26 @@ impl RedisSession {
         // In a sorted bucket, each member has its own queue, so sharing a key does not order commands.
         let key = key.filter(|key| {
             check_key_length(key).is_ok()
-                && self.frontend.key_queues.has_one_record_per_key(database)
+                && self
+                    .frontend
+                    .key_queues
+                    .is_non_collection_database(database)
         });
-        let mut footprint = KeyFootprint {
+        let mut footprint = PipelinedKeyAccess {
             // Copy the key, so that an idle connection does not keep the command's buffer alive.
             key: key.map(|key| (database, Bytes::copy_from_slice(key))),
             writes,
         };
         if let Some((running, until)) = &self.in_flight
-            && !self.outbox.has_completed_replies(*until)
+            && !self.outbox.are_replies_complete_up_to(*until)
             && self.frontend.pipeline == PipelineOrdering::InOrder
         {
-            match running.try_merge(&footprint) {
+            match running.merge_unless_conflicting(&footprint) {
                 Some(both) => footprint = both,
                 None => self.drain_pipeline().await?,
             }
         }
-        self.in_flight = Some((footprint, self.outbox.total_queued() + 1));
+        self.in_flight = Some((footprint, self.outbox.replies_ever_queued() + 1));
         Ok(())
     }
 
@@ -376,7 +380,7 @@ impl RedisSession {
         self.outbox.drain_pipeline().await?;
         self.in_flight = None;
         if !self.slow_script_time.is_zero() {
-            self.slow_script_time = SlowScriptTime::default();
+            self.slow_script_time = TimeSpentInSlowScripts::default();
         }
         Ok(())
     }
@@ -408,7 +412,7 @@ impl RedisSession {
 
     /// Fails if the current command has lost its grant or timed out, if it is a read whose client has
     /// disconnected, or if the node is stopping.
-    pub(super) fn check_may_continue(&self) -> Result<(), Reply> {
+    pub(super) fn check_command_may_continue(&self) -> Result<(), Reply> {
         if let Some(role) = self.database_role {
             self.check_database_access(self.client.database, role)?;
         }
@@ -446,7 +450,7 @@ impl RedisSession {
             .host
             .buffers
             .responses
-            .user_share(&self.caller.user)
+            .sub_pool_for_user(&self.caller.user)
             .reserve_without_waiting(0);
         // Start steps in groups, which share messages and syncs, whenever half of the running ones finish.
         let mut refill_at = 0;
@@ -466,7 +470,7 @@ impl RedisSession {
                     .by_ref()
                     .take(count)
                     .inspect(|(_, step)| writes |= step.writes);
-                receivers.extend(self.frontend.key_queues.submit_many(
+                receivers.extend(self.frontend.key_queues.submit_for_many_keys(
                     &self.caller,
                     database,
                     group,
@@ -500,14 +504,14 @@ impl RedisSession {
                 && let Reply::Bulk(value) = &reply
                 && value.len() <= TINY_RESPONSE_BYTES
             {
-                lease.grow(value.len());
+                lease.grow_without_waiting(value.len());
                 status = status.and(self.frontend.await_reply_memory(&self.caller, &lease).await);
             }
             let status = status.and_then(|()| {
                 if steps.len() == 0 {
                     Ok(())
                 } else {
-                    self.check_may_continue()
+                    self.check_command_may_continue()
                 }
             });
             replies.push(reply);
@@ -555,7 +559,7 @@ impl RedisSession {
         role: Role,
     ) -> Result<Arc<Database>, Reply> {
         self.check_database_access(number, role)?;
-        self.check_ready()?;
+        self.reject_if_node_starting()?;
         let user = self.principal()?;
         self.frontend
             .key_queues
@@ -566,7 +570,7 @@ impl RedisSession {
     /// Rejects a command that needs the cluster while the node is starting. Commands that only change the
     /// connection's state skip this check: a client that missed an error from `SELECT` or `MULTI` would
     /// continue in the wrong state.
-    pub(super) fn check_ready(&self) -> Result<(), Reply> {
+    pub(super) fn reject_if_node_starting(&self) -> Result<(), Reply> {
         let host = &self.frontend.host;
         if host.is_ready() || host.is_draining() {
             return Ok(());
@@ -581,12 +585,12 @@ impl RedisSession {
         self.user.as_ref().ok_or_else(noauth_error)
     }
 
-    pub(super) fn reset(&mut self) -> Reply {
+    pub(super) fn on_reset(&mut self) -> Reply {
         self.client = ClientState::new(self.client.id);
         self.user = None;
         self.transaction = None;
         self.watch = WatchState::Unwatched;
-        self.subscriber.reset();
+        self.subscriber.unsubscribe_all_silently();
         Reply::Simple("RESET")
     }
 
@@ -620,9 +624,9 @@ impl RedisSession {
             .as_ref()
             .is_some_and(|old| old.name != principal.name || old.scoped != principal.scoped)
         {
-            self.subscriber.reset();
+            self.subscriber.unsubscribe_all_silently();
         }
-        if self.handle.authenticate(user).is_err() {
+        if self.handle.set_authenticated_user(user).is_err() {
             self.frontend
                 .host
                 .metrics
@@ -639,7 +643,7 @@ impl RedisSession {
             .key_queues
             .quotas
             .reply_pool
-            .user_share(&principal.name);
+            .sub_pool_for_user(&principal.name);
         self.user = Some(principal);
         Ok(Reply::OK)
     }

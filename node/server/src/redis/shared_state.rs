@@ -18,8 +18,8 @@ use tokio_util::{
 
 use super::{
     blocking_pop_waiters::WaitQueues, caller_identity::RedisCaller, key_queues::KeyQueues,
-    pubsub_channels::Channels, readiness::Readiness, scan_cursors::ScanCursors, scripts::Scripts,
-    stats::Stats,
+    pubsub_channels::SubscriptionRegistry, readiness::Readiness, scan_cursors::ScanCursors,
+    scripts::CompiledScripts, stats::Stats,
 };
 use crate::{
     access::{Port, plaintext_policy::PlaintextPolicy},
@@ -27,8 +27,8 @@ use crate::{
     host::Host,
     memory::pool::{ByteLease, BytePool, SMALL_LEASE_BYTES},
     net::{
-        advertised_address::OwnAddress,
-        buffer_pools::{MEMORY_WAIT, reject_for_memory, reserve_with_timeout},
+        advertised_address::ClientFacingAddress,
+        buffer_pools::{MEMORY_WAIT_TIMEOUT, reject_for_memory, reserve_with_timeout},
     },
 };
 
@@ -51,21 +51,21 @@ pub(crate) struct RedisSettings {
     pub(crate) pipeline: PipelineOrdering,
     /// False if the node rejects all scripts.
     pub(crate) scripts: bool,
-    pub(crate) address: OwnAddress,
+    pub(crate) address: ClientFacingAddress,
 }
 
 /// The state that all Redis connections share: the handle of the node, and the limits.
 pub(crate) struct RedisFrontend {
     pub(super) host: Arc<Host>,
     pub(super) key_queues: Arc<KeyQueues>,
-    pub(super) channels: Arc<Channels>,
+    pub(super) channels: Arc<SubscriptionRegistry>,
     pub(super) tls: watch::Receiver<FrontendTls>,
     pub(super) tasks: TaskTracker,
     pub(super) stop: CancellationToken,
     pub(super) cursors: ScanCursors,
     pub(super) readiness: Arc<Readiness>,
     pub(super) stats: Stats,
-    scripts: Option<Scripts>,
+    scripts: Option<CompiledScripts>,
     pub(super) wait_queues: WaitQueues,
     /// The memory for the input of stalled connections.
     pub(super) read_ahead_pool: Arc<BytePool>,
@@ -101,10 +101,10 @@ impl RedisFrontend {
         let on_limit = move |limit| counting.metrics.count_rejected(limit);
         let readiness = Readiness::new(host.clone(), buckets.clone(), address, stop.clone());
         Self {
-            channels: Arc::new(Channels::new(host.buffers.budget, on_limit)),
+            channels: Arc::new(SubscriptionRegistry::new(host.buffers.budget, on_limit)),
             readiness: Arc::new(readiness),
             stats: Stats::new(seed),
-            scripts: scripts.then(Scripts::new),
+            scripts: scripts.then(CompiledScripts::new),
             wait_queues: WaitQueues::new(),
             read_ahead_pool: BytePool::new(host.buffers.budget.redis_pipeline_bytes()),
             step_permits: Semaphore::new(CONCURRENT_KEY_COMMANDS_MAX),
@@ -124,7 +124,7 @@ impl RedisFrontend {
     }
 
     /// Returns the compiled scripts, or an error if the node runs none.
-    pub(super) fn script_cache(&self) -> Result<&Scripts, Reply> {
+    pub(super) fn script_cache(&self) -> Result<&CompiledScripts, Reply> {
         let message =
             "scripts are switched off by redis_scripts = false in node.toml; nothing was applied";
         self.scripts.as_ref().ok_or_else(|| Reply::error(message))
@@ -148,7 +148,7 @@ impl RedisFrontend {
         caller: &RedisCaller,
         lease: &ByteLease,
     ) -> Result<(), Reply> {
-        let responses = &self.host.buffers.responses.user_share(&caller.user);
+        let responses = &self.host.buffers.responses.sub_pool_for_user(&caller.user);
         if SMALL_LEASE_BYTES < lease.bytes() && responses.is_full() {
             let reserved = reserve_with_timeout(responses, lease.bytes()).await;
             reserved.ok_or_else(|| self.no_memory_error())?;
@@ -165,12 +165,12 @@ impl RedisFrontend {
         holds: impl Fn() -> bool,
     ) {
         loop {
-            sleep(MEMORY_WAIT / 4).await;
+            sleep(MEMORY_WAIT_TIMEOUT / 4).await;
             if self
                 .host
                 .buffers
                 .responses
-                .user_share(&caller.user)
+                .sub_pool_for_user(&caller.user)
                 .is_full()
                 && holds()
             {
@@ -199,7 +199,7 @@ impl RedisFrontend {
     /// Completes when the connections that are open now have to close: the node stops, is drained, or
     /// has lost its quorum. A connection makes this future once, so that it misses none of these.
     pub(super) fn wait_for_close_signal(&self) -> WaitForCancellationFutureOwned {
-        self.readiness.closing_token().cancelled_owned()
+        self.readiness.close_connections_signal().cancelled_owned()
     }
 
     pub(super) fn next_session_id(&self) -> u64 {

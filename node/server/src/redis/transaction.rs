@@ -81,7 +81,7 @@ pub(super) fn not_in_multi_error(command: &CommandSpec) -> Reply {
 
 impl Transaction {
     /// Queues a command, or says why it cannot be in this transaction.
-    pub(super) fn push(
+    pub(super) fn queue_command(
         &mut self,
         command: &'static CommandSpec,
         argv: Argv,
@@ -148,8 +148,12 @@ mod tests {
                 .split(' ')
                 .map(|word| word.to_owned().into())
                 .collect();
-            let pushed =
-                transaction.push(lookup_and_check_arity(&argv).unwrap(), argv, watch, setting);
+            let pushed = transaction.queue_command(
+                lookup_and_check_arity(&argv).unwrap(),
+                argv,
+                watch,
+                setting,
+            );
             pushed.map_err(|rejection| format!("{rejection:?}"))?;
         }
         Ok(transaction.is_multi_key)

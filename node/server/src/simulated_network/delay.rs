@@ -17,7 +17,7 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
-use super::partition::NetworkPartition;
+use super::partition::PartitionSimulator;
 use crate::config::NodeConfig;
 
 /// The capacity of the delay queue. Further packets are dropped, as in a router whose queue is full.
@@ -31,7 +31,7 @@ pub(crate) fn wrap_socket(
     let Some(delay) = &config.dev_delay else {
         return socket;
     };
-    let Some(sites) = NetworkPartition::from_file(config, delay.sites_file.clone()) else {
+    let Some(sites) = PartitionSimulator::from_file(config, delay.sites_file.clone()) else {
         return socket;
     };
     let (queue, due) = mpsc::channel(DELAYED_PACKETS_MAX);

@@ -65,14 +65,14 @@ impl fmt::Display for PartitionSides {
 
 /// One node's cached copy of the cut file, which describes a simulated network partition.
 #[derive(Debug)]
-pub(crate) struct NetworkPartition {
+pub(crate) struct PartitionSimulator {
     file: PathBuf,
     me: SocketAddr,
     /// The sides of the simulated network partition as last read from the file, and when to read it again.
     cache: Mutex<(PartitionSides, Instant)>,
 }
 
-impl NetworkPartition {
+impl PartitionSimulator {
     /// Returns the state for simulating network partitions, or `None` if `dev_cut_file` is not configured.
     pub(crate) fn from_config(config: &NodeConfig) -> Option<Self> {
         Self::from_file(config, config.dev_cut_file.clone()?)
@@ -131,7 +131,7 @@ impl NetworkPartition {
 /// A socket that gives the packets for another side to `on_crossing`, and reports them as sent.
 struct PartitionedSocket<F> {
     socket: Arc<dyn AsyncUdpSocket>,
-    partition: NetworkPartition,
+    partition: PartitionSimulator,
     on_crossing: F,
 }
 

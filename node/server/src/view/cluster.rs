@@ -14,7 +14,7 @@ use schemars::JsonSchema;
 use serde::{Serialize, Serializer};
 use serde_json::Value;
 
-use super::{health::node_conditions, text_formats::rfc3339};
+use super::{health::node_health_conditions, text_formats::rfc3339};
 
 /// The response to `cluster status`.
 #[derive(Debug, Serialize, JsonSchema)]
@@ -49,7 +49,7 @@ struct ClusterView<'a> {
 
 /// Returns each member that has blocked tombstone GC for a minute or more, with the longest time that a node
 /// reports. Shorter blocks are usual.
-pub fn gc_blockers(nodes: &[NodeStatus]) -> Vec<&GcBlocker> {
+pub fn nodes_blocking_tombstone_gc(nodes: &[NodeStatus]) -> Vec<&GcBlocker> {
     let reports = nodes.iter().filter_map(|node| node.gc_blocker.as_ref());
     let mut blockers: Vec<_> = reports.filter(|blocker| blocker.seconds >= 60).collect();
     blockers.sort_by_key(|blocker| (&blocker.node, Reverse(blocker.seconds)));
@@ -72,7 +72,7 @@ impl<'a> StatusView<'a> {
                     .under_replicated
                     .as_ref()
                     .map_or(&[], |short| &short.buckets),
-                gc_blockers: gc_blockers(&status.nodes),
+                gc_blockers: nodes_blocking_tombstone_gc(&status.nodes),
             },
             cluster_version: (status.upgrade() != UpgradeState::Unknown)
                 .then(|| status.cluster_version.get()),
@@ -212,7 +212,7 @@ impl<'a> NodeView<'a> {
             id: node.id.as_deref().unwrap_or_default(),
             address: &node.address,
             state: node.state,
-            conditions: node_conditions(node),
+            conditions: node_health_conditions(node),
             site: &node.site,
             site_lags: &node.site_lags,
             zone: &node.zone,

@@ -432,7 +432,7 @@ mod tests {
             "replicas": { "asked": 3, "answered": 2 },
         });
         assert_eq!(
-            view::json(ReadView::new("b", &Name::from_key(vec![0xff]), &got)),
+            view::to_json_value(ReadView::new("b", &Name::from_key(vec![0xff]), &got)),
             expected
         );
     }

@@ -13,7 +13,7 @@ const EXPIRY_WARNING_DAYS: u64 = 30;
 pub(crate) const RENEW_ADVICE: &str = "renew it (quorate tls renew)";
 
 /// Returns the conditions of a node. A node of release 0.3.0 reports only the underlying figures.
-pub fn node_conditions(node: &NodeStatus) -> Vec<NodeCondition> {
+pub fn node_health_conditions(node: &NodeStatus) -> Vec<NodeCondition> {
     if !node.conditions.is_empty() {
         return node.conditions.clone();
     }

@@ -107,7 +107,7 @@ impl PartitionView {
     }
 
     /// Creates the view of the partition that contains `token`.
-    pub fn containing_token(ring: &Ring, token: Token, placement: Placement) -> Self {
+    pub fn for_partition_of_token(ring: &Ring, token: Token, placement: Placement) -> Self {
         Self {
             token: Some(token.to_string()),
             ..Self::new(ring, ring.partitions().partition_of_token(token), placement)

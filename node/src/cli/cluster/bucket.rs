@@ -312,7 +312,7 @@ async fn update_settings(
         }
         failure
     })?;
-    let mut json = view::json(BucketView::new(&info));
+    let mut json = view::to_json_value(BucketView::new(&info));
     json["staged"] = json!(response.staged);
     out.print(json, || {
         [

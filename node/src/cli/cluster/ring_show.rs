@@ -27,7 +27,7 @@ impl RingShowArgs {
             let bucket = bucket.to_string_lossy();
             let about = client.admin().bucket(&bucket).await?;
             let token = Token::for_key(ring.seed(), &bucket, key.as_bytes());
-            PartitionView::containing_token(ring, token, about.placement())
+            PartitionView::for_partition_of_token(ring, token, about.placement())
         } else if let Some(partition) = self.partition {
             if partition >= ring.partitions().count() {
                 let message = format!(

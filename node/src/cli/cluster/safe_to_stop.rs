@@ -11,7 +11,7 @@ use quorate_client::{Client, raw};
 use quorate_core::model::quorum::{Quorum, SloppyFallbacks, Threshold};
 use quorate_ring::{NodeId, Partition, Phase, Ring};
 use quorate_server::view::{
-    cluster::SiteView, health::node_conditions, text_formats::format_duration,
+    cluster::SiteView, health::node_health_conditions, text_formats::format_duration,
 };
 use quorate_wire::{
     BucketInfo, ClusterStatus, ConditionKind, ErrorCode, Mode, NodeCondition, NodeStatus,
@@ -56,7 +56,10 @@ impl<'a> StateAfterStop<'a> {
             nodes.map(|node| node.name.clone()).collect()
         };
         let mut unavailable = names(&|node| {
-            is_down_or_unresponsive(node) || node_conditions(node).iter().any(excludes_from_quorum)
+            is_down_or_unresponsive(node)
+                || node_health_conditions(node)
+                    .iter()
+                    .any(excludes_from_quorum)
         });
         unavailable.extend(down.iter().cloned());
         Self {
@@ -64,7 +67,7 @@ impl<'a> StateAfterStop<'a> {
             unavailable,
             rebuilding: names(&|node| node.rebuilding),
             disk_full: names(&|node| {
-                node_conditions(node)
+                node_health_conditions(node)
                     .iter()
                     .any(|found| found.kind == ConditionKind::DiskFull)
             }),
@@ -138,7 +141,7 @@ fn unhealthy_node_notes(status: &ClusterStatus, down: &[String]) -> Vec<String> 
         if is_down_or_unresponsive(node) {
             all.push(format!("{} is down or not responding", node.name));
         }
-        let mut found = node_conditions(node);
+        let mut found = node_health_conditions(node);
         found.retain(|found| excludes_from_quorum(found) || found.kind == ConditionKind::DiskFull);
         all.extend(found.into_iter().map(|found| found.message));
     }
@@ -325,7 +328,7 @@ fn non_blocking_warnings(
             ));
         }
         warnings.extend(
-            node_conditions(node)
+            node_health_conditions(node)
                 .into_iter()
                 .map(|condition| condition.message),
         );

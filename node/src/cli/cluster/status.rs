@@ -8,8 +8,8 @@ use quorate_client::Client;
 use quorate_ring::Phase;
 use quorate_server::view::{
     self,
-    cluster::{SiteView, StatusView, gc_blockers},
-    health::{node_conditions, ring_change_delay_reason, ring_change_stall_reasons},
+    cluster::{SiteView, StatusView, nodes_blocking_tombstone_gc},
+    health::{node_health_conditions, ring_change_delay_reason, ring_change_stall_reasons},
     text_formats::{format_duration, format_progress, format_size},
 };
 use quorate_wire::{
@@ -61,7 +61,7 @@ impl StatusArgs {
                 lines.push(format!("ring change: {delay}"));
             }
             Ok(RenderedOutput {
-                json: view::json(StatusView::new(&status)),
+                json: view::to_json_value(StatusView::new(&status)),
                 lines,
             })
         };
@@ -222,11 +222,15 @@ fn status_lines(status: &ClusterStatus, lists_all: bool) -> Vec<String> {
     let warnings = warnings.chain(failures).chain(majority_lost_warning(nodes));
     let warnings = warnings.chain(mixed_ca_warning(nodes));
     let warnings = warnings.chain(finalize_upgrade::unfinished_upgrade_warning(status));
-    let warnings = warnings.chain(gc_blockers(nodes).into_iter().map(|blocker| {
-        let GcBlocker { node, reason, .. } = blocker;
-        let time = format_duration(blocker.seconds);
-        format!("{node} has blocked tombstone GC for {time}: it {reason}")
-    }));
+    let warnings = warnings.chain(
+        nodes_blocking_tombstone_gc(nodes)
+            .into_iter()
+            .map(|blocker| {
+                let GcBlocker { node, reason, .. } = blocker;
+                let time = format_duration(blocker.seconds);
+                format!("{node} has blocked tombstone GC for {time}: it {reason}")
+            }),
+    );
     let warnings = warnings.chain(status.under_replicated.iter().map(ToString::to_string));
     lines.extend(warnings.map(|text| format!("! {text}")));
     let lines = lines.iter().flat_map(|text| text.lines());
@@ -308,7 +312,7 @@ fn node_warnings(node: &NodeStatus, is_reported: bool) -> Vec<String> {
         NodeState::Up | NodeState::Joining | NodeState::Leaving => {}
     }
     warnings.extend(
-        node_conditions(node)
+        node_health_conditions(node)
             .into_iter()
             .map(|condition| condition.message),
     );

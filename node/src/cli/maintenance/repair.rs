@@ -117,7 +117,7 @@ fn discard_earlier_comparisons(reply: &mut RepairReport, age: Duration) -> bool 
 fn timeout_failure(what: &str, reasons: &[String], reply: &RepairReport) -> Failure {
     let message = format!("{what}: {}", reasons.join("; "));
     let mut failure = Failure::new(ErrorCode::UnknownOutcome, message);
-    failure.details = view::json(SyncView::new(reply));
+    failure.details = view::to_json_value(SyncView::new(reply));
     failure
 }
 

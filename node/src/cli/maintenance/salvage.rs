@@ -571,7 +571,7 @@ fn quarantined_record_json(
     row: &QuarantineRow,
     states: &[QuarantinedVersionStatus],
 ) -> Box<RawValue> {
-    let mut json = view::json(BucketKeyView::new(bucket_name(row), &record_key_name(row)));
+    let mut json = view::to_json_value(BucketKeyView::new(bucket_name(row), &record_key_name(row)));
     json["since"] = json!(rfc3339(row.since_ms));
     json["why"] = json!(quarantine_reason(row));
     json["bytes"] = json!(row.bytes);
@@ -580,7 +580,7 @@ fn quarantined_record_json(
         json["hint_for"] = json!(owner);
     }
     let versions = row.versions.iter().zip(states).map(|(version, state)| {
-        let mut json = view::json(VersionView::new(version));
+        let mut json = view::to_json_value(VersionView::new(version));
         json["state"] = json!(state.as_str());
         json
     });
@@ -623,7 +623,8 @@ fn quarantined_record_lines(
 
 impl RestoreAndDiscardCounts {
     fn add_failure(&mut self, row: &QuarantineRow, error: &ErrorBody) {
-        let mut json = view::json(BucketKeyView::new(bucket_name(row), &record_key_name(row)));
+        let mut json =
+            view::to_json_value(BucketKeyView::new(bucket_name(row), &record_key_name(row)));
         json["code"] = json!(error.code.as_str());
         json["message"] = json!(error.message);
         if error.code == ErrorCode::UnknownBucket && bucket_name(row).contains('@') {

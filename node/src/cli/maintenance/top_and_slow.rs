@@ -49,7 +49,7 @@ impl TopArgs {
         let fetch = async || {
             let report = client.admin().top().await?;
             Ok(RenderedOutput {
-                json: view::json(TopView::new(&report)),
+                json: view::to_json_value(TopView::new(&report)),
                 lines: format_top_report(&report),
             })
         };

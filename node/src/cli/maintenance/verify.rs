@@ -108,7 +108,7 @@ fn differing_key(difference: &ReplicaDifference) -> Name {
 }
 
 fn difference_json(difference: &ReplicaDifference) -> Value {
-    let mut json = view::json(BucketKeyView::new(
+    let mut json = view::to_json_value(BucketKeyView::new(
         &difference.bucket,
         &differing_key(difference),
     ));

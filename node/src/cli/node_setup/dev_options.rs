@@ -4,7 +4,7 @@ use std::{path::PathBuf, time::Duration};
 
 use quorate_ring::SiteCounts;
 use quorate_server::{
-    config::{EngineSetting, build_info::missing_feature},
+    config::{EngineSetting, build_info::missing_feature_message},
     view::text_formats::{parse_cors_origin, parse_duration},
 };
 
@@ -114,7 +114,7 @@ pub(crate) struct DevTopology {
 fn parse_engine(name: &str) -> Result<EngineSetting, String> {
     let engine = EngineSetting::try_from(name.to_owned())?;
     if !engine.0.is_compiled_in() {
-        return Err(missing_feature("this storage engine", name));
+        return Err(missing_feature_message("this storage engine", name));
     }
     Ok(engine)
 }

@@ -17,7 +17,7 @@ use std::{
 use quorate_client::tls::{Identity, Role};
 use quorate_core::message;
 use quorate_server::{
-    access::bearer_token::{Claims, SigningKey, Token},
+    access::bearer_token::{Claims, IssuedToken, SigningKey},
     view::text_formats::{hex, rfc3339},
 };
 use quorate_wire::ErrorCode;
@@ -485,7 +485,7 @@ pub(crate) fn issue_token(
     ca: &Path,
     user: &CredentialUserArgs,
     expires: Option<u64>,
-) -> Result<Token, Failure> {
+) -> Result<IssuedToken, Failure> {
     check_identity_name(user.user_name())?;
     let claims = Claims {
         name: user.user_name(),
@@ -498,7 +498,7 @@ pub(crate) fn issue_token(
             "{error}; to create tokens, --ca must be the directory that `quorate tls ca` wrote"
         ))
     })?;
-    Ok(key.sign(&claims)?)
+    Ok(key.issue_token(&claims)?)
 }
 
 fn validated_identity(cluster: u128, role: Role, name: &str) -> Result<Identity, Failure> {

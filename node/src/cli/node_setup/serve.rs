@@ -91,9 +91,9 @@ impl ServeArgs {
         if let Some(name) = self.cluster_name {
             config.cluster.name = name;
         }
-        match quorate_server::serve(&config, verbose) {
+        match quorate_server::serve_standalone(&config, verbose) {
             Ok(quorate_server::ExitReason::Graceful | quorate_server::ExitReason::Forced) => Ok(0),
-            Err(error) if error.needs_restart() => {
+            Err(error) if error.is_fixed_by_restart() => {
                 let message = format!("{error} (restarting failed: {})", re_exec_process());
                 Err(Failure::new(ErrorCode::Internal, message))
             }

@@ -216,7 +216,7 @@ fn check_voter_majority_up(voters: LiveVoterCount, subject: &str) -> Result<(), 
         let message =
             format!("{up} of {all} members are up, but a majority is needed to change {subject}");
         return Err(ErrorBody::new(ErrorCode::Unavailable, message)
-            .with_outcome("; nothing was changed")
+            .with_outcome_text("; nothing was changed")
             .with_cause(Cause::NoMajority));
     }
     Ok(())

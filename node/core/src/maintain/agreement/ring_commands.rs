@@ -253,7 +253,7 @@ impl RingCommandHandler<'_> {
             cx.cluster.name
         );
         Err(ErrorBody::new(ErrorCode::Unavailable, message)
-            .with_outcome("; nothing was changed")
+            .with_outcome_text("; nothing was changed")
             .with_advice(&advice)
             .with_cause(Cause::NoMajority))
     }

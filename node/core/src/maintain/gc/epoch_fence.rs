@@ -10,7 +10,7 @@ use quorate_ring::NodeId;
 use super::{
     eligibility::holds_hint_in_slot,
     round::TombstoneGcInitiator,
-    voter::{local_gc_readiness, send},
+    voter::{local_gc_readiness, send_gc_message},
 };
 use crate::{
     effect::outbox::PendingGcEpochRaise,
@@ -107,5 +107,5 @@ impl TombstoneGcInitiator {
 }
 
 fn respond_to_fence(cx: &mut Cx<'_>, to: NodeId, id: RpcId, readiness: GcReadiness) {
-    send(cx, to, id, GcMessage::Fenced { readiness });
+    send_gc_message(cx, to, id, GcMessage::Fenced { readiness });
 }

@@ -111,7 +111,7 @@ impl GcVoter {
                         gc_epoch: cx.replica.gc_epochs.epoch_of_slot(slot),
                         agreed: Vec::new(),
                     };
-                    return send(cx, from, id, body);
+                    return send_gc_message(cx, from, id, body);
                 }
                 let work = VoteOrCommitProgress::Vote {
                     slot,
@@ -132,7 +132,7 @@ impl GcVoter {
                 // an old copy, and bring a deleted value back.
                 if !is_ready || cx.replica.gc_epochs.epoch_of_slot(slot) < gc_epoch {
                     let body = GcMessage::Committed { done: 0 };
-                    return send(cx, from, id, body);
+                    return send_gc_message(cx, from, id, body);
                 }
                 let done = 0;
                 let work = VoteOrCommitProgress::Commit { gc_epoch, done };
@@ -283,7 +283,7 @@ impl GcVoter {
             },
             VoteOrCommitProgress::Commit { done, .. } => GcMessage::Committed { done },
         };
-        send(cx, task.from, task.rpc, body);
+        send_gc_message(cx, task.from, task.rpc, body);
     }
 
     /// Checks a GC request to raise the GC epoch of a slot. Returns true if it has to be stored, false if it
@@ -374,7 +374,7 @@ pub(crate) fn local_gc_readiness(cx: &Cx<'_>, epoch: RingEpoch, clean: bool) -> 
     }
 }
 
-pub(crate) fn send(cx: &mut Cx<'_>, to: NodeId, id: RpcId, body: GcMessage) {
+pub(crate) fn send_gc_message(cx: &mut Cx<'_>, to: NodeId, id: RpcId, body: GcMessage) {
     cx.out
         .send(to, TrafficClass::Bulk, Message::Gc { id, body });
 }

@@ -143,7 +143,7 @@ impl TransferQueue {
     /// Forgets all plans and cursors, because the records that they have brought are no longer trusted. The
     /// quarantine deletes the stored checkpoint.
     pub(crate) fn clear(&mut self, operations: &mut Operations) {
-        self.reset_for_new_epoch(operations);
+        self.cancel_running_transfers(operations);
         self.plans.clear();
         self.stored_checkpoint = None;
     }
@@ -161,7 +161,7 @@ impl TransferQueue {
 
     /// Cancels the running transfers, which are valid under one cluster configuration only. They stay in
     /// their plans.
-    pub(crate) fn reset_for_new_epoch(&mut self, operations: &mut Operations) {
+    pub(crate) fn cancel_running_transfers(&mut self, operations: &mut Operations) {
         while let Some((handle, _)) = self.running.pop_first() {
             operations.reschedule_or_remove(handle, Flow::Finished);
         }

@@ -174,7 +174,7 @@ pub(super) fn local_rejection_error(
             ErrorCode::TooManySiblings,
             format!("key {key} has siblings"),
         )
-        .with_outcome("; nothing was renewed")
+        .with_outcome_text("; nothing was renewed")
         .with_advice("Merge them first")
         .with_cause(Cause::RenewalOfSiblings),
         Rejection::CounterFull => ErrorBody::new(

@@ -11,10 +11,11 @@ use crate::observe::metrics::load_history::{LatencyHistogram, LoadPerSecond, RET
 /// The number of seconds that are shown.
 const HISTORY_SECONDS: u64 = 300;
 /// Latencies, and the rates of single nodes, are taken over this many seconds.
-const WINDOW_SECONDS: u64 = 10;
+const AVERAGING_WINDOW_SECONDS: u64 = 10;
 /// The newest seconds are omitted, because their reports may not have arrived yet.
 const REPORT_DELAY_SECONDS: u64 = 2;
-const _: () = assert!(HISTORY_SECONDS + WINDOW_SECONDS + REPORT_DELAY_SECONDS <= RETENTION_SECONDS);
+const _: () =
+    assert!(HISTORY_SECONDS + AVERAGING_WINDOW_SECONDS + REPORT_DELAY_SECONDS <= RETENTION_SECONDS);
 
 /// The requests that all nodes have completed in the last five minutes.
 #[derive(Debug, Serialize, JsonSchema)]
@@ -80,7 +81,7 @@ impl LoadView {
     ) -> Self {
         let until = now.saturating_sub(REPORT_DELAY_SECONDS);
         let last = |count: u64, end: u64| history.range(end.saturating_sub(count - 1)..=end);
-        let window = |end| last(WINDOW_SECONDS, end).map(|(_, sum)| sum);
+        let window = |end| last(AVERAGING_WINDOW_SECONDS, end).map(|(_, sum)| sum);
         let seconds = last(HISTORY_SECONDS, until).map(|(at, sum)| SecondView {
             at: *at,
             reported: sum.nodes.len(),
@@ -89,10 +90,10 @@ impl LoadView {
             others: sum.other_requests,
             failed: sum.failed,
             rejected: sum.rejected,
-            read_us: LatencyView::new(&LatencyHistogram::sum(
+            read_us: LatencyView::new(&LatencyHistogram::merge_histograms(
                 window(*at).map(|sum| &sum.read_times),
             )),
-            write_us: LatencyView::new(&LatencyHistogram::sum(
+            write_us: LatencyView::new(&LatencyHistogram::merge_histograms(
                 window(*at).map(|sum| &sum.write_times),
             )),
         });

@@ -7,7 +7,7 @@ use prometheus_client::{
     registry::Registry,
 };
 
-use super::register::{Label, register, register_family};
+use super::register::{Label, register_family, register_unlabelled};
 
 /// The metrics of background work.
 #[derive(Debug)]
@@ -45,44 +45,48 @@ impl BackgroundMetrics {
         Self {
             job_times,
             anti_entropy_rounds: [outcome("failed"), outcome("agreed")],
-            anti_entropy_keys: register(
+            anti_entropy_keys: register_unlabelled(
                 registry,
                 "antientropy_keys_repaired",
                 "Records sent or received by anti-entropy",
             ),
-            anti_entropy_bytes: register(
+            anti_entropy_bytes: register_unlabelled(
                 registry,
                 "antientropy_bytes",
                 "Bytes sent and received by anti-entropy",
             ),
-            tree_corrections: register(
+            tree_corrections: register_unlabelled(
                 registry,
                 "antientropy_tree_corrections",
                 "Leaves of the Merkle tree that did not match the stored records",
             ),
-            scrub_passes: register(registry, "scrub_passes", "Completed scrub passes"),
-            scrub_records: register(
+            scrub_passes: register_unlabelled(registry, "scrub_passes", "Completed scrub passes"),
+            scrub_records: register_unlabelled(
                 registry,
                 "scrub_records",
                 "Amount read by completed scrub passes",
             ),
-            scrub_bytes: register(
+            scrub_bytes: register_unlabelled(
                 registry,
                 "scrub_bytes",
                 "Amount read by completed scrub passes",
             ),
-            repaired_records: register(
+            repaired_records: register_unlabelled(
                 registry,
                 "storage_repaired_records",
                 "Corrupt records repaired since the start",
             ),
-            feed_log_bytes: register(registry, "feed_log_bytes", "Size of the logs of all feeds"),
-            feed_log_oldest: register(
+            feed_log_bytes: register_unlabelled(
+                registry,
+                "feed_log_bytes",
+                "Size of the logs of all feeds",
+            ),
+            feed_log_oldest: register_unlabelled(
                 registry,
                 "feed_log_oldest_timestamp_seconds",
                 "Timestamp of the oldest feed log entry; 0 if there is none",
             ),
-            waiters: register(
+            waiters: register_unlabelled(
                 registry,
                 "waiters",
                 "Requests that wait for a change, or for a page of a feed",
@@ -97,22 +101,22 @@ impl BackgroundMetrics {
                 let state = |state| family.get_or_create(&[("state", state)]).clone();
                 [state("live"), state("waiting"), state("collected")]
             },
-            clocks_compacted: register(
+            clocks_compacted: register_unlabelled(
                 registry,
                 "clocks_compacted",
                 "Version vectors pruned of entries for closed actor epochs",
             ),
-            dropped_bucket_records: register(
+            dropped_bucket_records: register_unlabelled(
                 registry,
                 "dropped_bucket_records_removed",
                 "Records removed because their bucket was dropped",
             ),
-            indexes_built: register(
+            indexes_built: register_unlabelled(
                 registry,
                 "indexes_built",
                 "Index builds completed on this node",
             ),
-            time_share: register(
+            time_share: register_unlabelled(
                 registry,
                 "background_share_thousandths",
                 "Share of time for background work, in thousandths",
@@ -127,7 +131,7 @@ impl BackgroundMetrics {
     }
 
     /// Counts corrected Merkle tree leaves, and returns the previous total.
-    pub(crate) fn count_tree_corrections(&self, leaves: u64) -> u64 {
+    pub(crate) fn count_corrected_merkle_leaves(&self, leaves: u64) -> u64 {
         self.tree_corrections.inc_by(leaves)
     }
 

@@ -35,12 +35,12 @@ fn request_labels(bucket: &str, kind: &str, outcome: &str) -> Labels<3> {
 
 /// The registered series of all buckets. A clone shares them.
 #[derive(Clone, Debug)]
-pub(crate) struct BucketFamilies {
+pub(crate) struct BucketMetricFamilies {
     requests: Family<Labels<3>, Counter>,
     durations: Family<Labels<1>, Histogram>,
 }
 
-impl BucketFamilies {
+impl BucketMetricFamilies {
     pub(super) fn new(registry: &mut Registry) -> Self {
         // From 250 us to 4 s, by factors of four.
         let histogram = || Histogram::new(exponential_buckets(0.000_25, 4.0, 8));
@@ -71,7 +71,7 @@ impl BucketFamilies {
         })
     }
 
-    fn remove(&self, bucket: &str) {
+    fn remove_bucket_series(&self, bucket: &str) {
         for kind in REQUEST_KINDS {
             for outcome in OUTCOMES {
                 self.requests.remove(&request_labels(bucket, kind, outcome));
@@ -109,14 +109,14 @@ impl BucketSeries {
 
 /// Maps buckets to their time series, and limits the number of distinct labels.
 #[derive(Debug)]
-pub(crate) struct BucketLabels {
-    families: BucketFamilies,
+pub(crate) struct SeriesByBucket {
+    families: BucketMetricFamilies,
     by_bucket: FxHashMap<String, Arc<BucketSeries>>,
     overflow: Arc<BucketSeries>,
 }
 
-impl BucketLabels {
-    pub(crate) fn new(families: BucketFamilies) -> Self {
+impl SeriesByBucket {
+    pub(crate) fn new(families: BucketMetricFamilies) -> Self {
         Self {
             overflow: families.create_series(OVERFLOW_LABEL),
             by_bucket: FxHashMap::default(),
@@ -152,7 +152,7 @@ impl BucketLabels {
     /// Frees the labels of the buckets that were dropped.
     pub(crate) fn prune_dropped_buckets(&mut self, exists: impl Fn(&str) -> bool) {
         for (bucket, _) in self.by_bucket.extract_if(|bucket, _| !exists(bucket)) {
-            self.families.remove(&bucket);
+            self.families.remove_bucket_series(&bucket);
         }
     }
 }
@@ -167,8 +167,8 @@ mod tests {
     #[test]
     fn bucket_labels_are_bounded_and_only_for_existing_buckets() {
         let mut registry = Registry::default();
-        let mut labels = BucketLabels::new(BucketFamilies::new(&mut registry));
-        let read = |labels: &mut BucketLabels, bucket: &str| {
+        let mut labels = SeriesByBucket::new(BucketMetricFamilies::new(&mut registry));
+        let read = |labels: &mut SeriesByBucket, bucket: &str| {
             let request = Request::Get(GetRequest {
                 bucket: bucket.to_owned(),
                 ..GetRequest::default()

@@ -20,10 +20,10 @@ use quorate_core::message::{anti_entropy::PeerSyncReport, ring_change::RingChang
 use quorate_ring::{ClusterConfig, ClusterVersion, NodeId, Phase, Placement, Ring};
 use quorate_wire::{GcBlocker, SiteLag};
 
-use super::register::{Label, register, register_family};
+use super::register::{Label, register_family, register_unlabelled};
 
 /// One label whose values are names of nodes or sites.
-type NameLabel = [(&'static str, String); 1];
+type NodeOrSiteLabel = [(&'static str, String); 1];
 
 /// The metrics of the node's role in its cluster.
 #[derive(Debug)]
@@ -39,16 +39,16 @@ pub(crate) struct ClusterMetrics {
     rebuild_transfers_left: Gauge,
     quarantine: [Gauge; 2],
     last_sync_time: Gauge<f64, AtomicU64>,
-    rtt: Family<NameLabel, Gauge<f64, AtomicU64>>,
+    rtt: Family<NodeOrSiteLabel, Gauge<f64, AtomicU64>>,
     certificate_expiry: Family<Label, Gauge>,
-    site_lag: Family<NameLabel, Gauge>,
-    site_keys_behind: Family<NameLabel, Gauge>,
-    gc_blocked: Family<NameLabel, Gauge>,
+    site_lag: Family<NodeOrSiteLabel, Gauge>,
+    site_keys_behind: Family<NodeOrSiteLabel, Gauge>,
+    gc_blocked: Family<NodeOrSiteLabel, Gauge>,
     last_counted_ring: Mutex<(u64, Vec<Placement>)>,
 }
 
 /// A snapshot of the node's role in its cluster, from which the gauges are updated.
-pub(crate) struct ClusterState<'a> {
+pub(crate) struct ClusterGaugeSnapshot<'a> {
     pub(crate) config: &'a ClusterConfig,
     pub(crate) me: NodeId,
     /// True if all other members are reachable, and support the cluster version of this release.
@@ -122,8 +122,12 @@ impl ClusterMetrics {
             "How long a member has blocked tombstone garbage collection on this node",
         );
         Self {
-            version: register(registry, "cluster_version", "The cluster version in force"),
-            upgrade_ready: register(
+            version: register_unlabelled(
+                registry,
+                "cluster_version",
+                "The cluster version in force",
+            ),
+            upgrade_ready: register_unlabelled(
                 registry,
                 "upgrade_ready",
                 "1 while an upgrade can be finalized",
@@ -141,28 +145,28 @@ impl ClusterMetrics {
                 "antientropy_pairs",
                 "Peers, by the result of the last anti-entropy exchange",
             ),
-            behind_keys: register(
+            behind_keys: register_unlabelled(
                 registry,
                 "antientropy_keys_behind",
                 "Keys known to differ from a peer's",
             ),
-            rebuilding: register(
+            rebuilding: register_unlabelled(
                 registry,
                 "rebuilding",
                 "1 while this node does not count towards read quorums",
             ),
-            rebuild_transfers_left: register(
+            rebuild_transfers_left: register_unlabelled(
                 registry,
                 "rebuild_transfers_left",
                 "Transfers left until this node is rebuilt",
             ),
             quarantine: [
-                register(
+                register_unlabelled(
                     registry,
                     "quarantined_records",
                     "Records in quarantine; see quorate salvage",
                 ),
-                register(
+                register_unlabelled(
                     registry,
                     "quarantined_bytes",
                     "Size of the records in quarantine",
@@ -177,7 +181,7 @@ impl ClusterMetrics {
         }
     }
 
-    pub(crate) fn update_gauges(&self, now: &ClusterState<'_>) {
+    pub(crate) fn update_gauges(&self, now: &ClusterGaugeSnapshot<'_>) {
         let ring = (now.config.epoch.get(), now.placements.to_vec());
         let mut counted = self
             .last_counted_ring
@@ -230,7 +234,7 @@ impl ClusterMetrics {
         }
     }
 
-    fn set_site_gauges(&self, now: &ClusterState<'_>) {
+    fn set_site_gauges(&self, now: &ClusterGaugeSnapshot<'_>) {
         self.site_lag.clear();
         self.site_keys_behind.clear();
         for lag in now.site_lags {
@@ -245,7 +249,7 @@ impl ClusterMetrics {
         }
     }
 
-    fn set_replica_sync_gauges(&self, now: &ClusterState<'_>) {
+    fn set_replica_sync_gauges(&self, now: &ClusterGaugeSnapshot<'_>) {
         let gauge = |count: u64| i64::try_from(count).unwrap_or(i64::MAX);
         let count = |state, is: fn(&PeerSyncReport) -> bool| {
             let pairs = now.replica_pairs.iter().filter(|pair| is(pair)).count();
@@ -350,7 +354,7 @@ mod tests {
         let mut registry = Registry::with_prefix("quorate");
         let cluster = ClusterMetrics::new(&mut registry);
         let config = ClusterConfig::initial(ring(&["n1"], 64));
-        let mut now = ClusterState {
+        let mut now = ClusterGaugeSnapshot {
             are_peers_upgraded: true,
             config: &config,
             me: NodeId::from_name("n1"),

@@ -8,7 +8,7 @@ use prometheus_client::{
 };
 use quorate_store::Statistics;
 
-use super::register::register;
+use super::register::register_unlabelled;
 
 #[derive(Debug)]
 pub(crate) struct EngineMetrics {
@@ -22,27 +22,27 @@ pub(crate) struct EngineMetrics {
 impl EngineMetrics {
     pub(super) fn new(registry: &mut Registry) -> Self {
         Self {
-            tables: register(
+            tables: register_unlabelled(
                 registry,
                 "storage_tables",
                 "Data files (SSTables) of the store",
             ),
-            memory: register(
+            memory: register_unlabelled(
                 registry,
                 "storage_memory_bytes",
                 "Memory of the block cache, memtables, indexes and filters",
             ),
-            pending_compaction: register(
+            pending_compaction: register_unlabelled(
                 registry,
                 "storage_pending_compaction_bytes",
                 "Estimated backlog of compactions",
             ),
-            stalls: register(
+            stalls: register_unlabelled(
                 registry,
                 "storage_write_stalls",
                 "Commits that waited for compactions",
             ),
-            stall_time: register(
+            stall_time: register_unlabelled(
                 registry,
                 "storage_write_stall_seconds",
                 "Time that commits waited for compactions",

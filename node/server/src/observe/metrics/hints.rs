@@ -7,7 +7,7 @@ use prometheus_client::{
 use quorate_core::message::hint::HintTotals;
 use quorate_ring::NodeId;
 
-use super::register::{register, register_family};
+use super::register::{register_family, register_unlabelled};
 
 type OwnerLabel = [(&'static str, String); 1];
 
@@ -48,8 +48,12 @@ impl HintMetrics {
             pending,
             bytes,
             oldest_age,
-            bytes_max: register(registry, "hint_bytes_limit", "Maximum size of all hints"),
-            stored: register(
+            bytes_max: register_unlabelled(
+                registry,
+                "hint_bytes_limit",
+                "Maximum size of all hints",
+            ),
+            stored: register_unlabelled(
                 registry,
                 "hints_stored",
                 "Times a fallback node was asked to store a hint",

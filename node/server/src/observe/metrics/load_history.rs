@@ -42,12 +42,12 @@ pub(crate) struct LoadHistory {
     history: Mutex<BTreeMap<u64, LoadPerSecond>>,
     /// The second in which the history was last read.
     last_viewed: AtomicU64,
-    subscribers: Mutex<LoadWatchers>,
+    subscribers: Mutex<PeersWithDashboard>,
 }
 
 /// The peers with an open dashboard, and the past reports to send to a new one.
 #[derive(Debug, Default)]
-struct LoadWatchers {
+struct PeersWithDashboard {
     /// When each peer last announced that it is watching, in Unix seconds.
     watchers: BTreeMap<NodeId, u64>,
     /// This node's recent non-empty reports.
@@ -56,7 +56,7 @@ struct LoadWatchers {
 
 /// True if `since` is within `SUBSCRIPTION_SECONDS` of `now`, in either direction because the clock may go
 /// back.
-const fn is_recent(since: u64, now: u64) -> bool {
+const fn is_subscription_active(since: u64, now: u64) -> bool {
     since.abs_diff(now) <= SUBSCRIPTION_SECONDS
 }
 
@@ -138,31 +138,34 @@ impl LoadHistory {
 
     /// True if a dashboard has recently read this node's history.
     pub(crate) fn has_open_dashboard(&self, now: u64) -> bool {
-        is_recent(self.last_viewed.load(Ordering::Relaxed), now)
+        is_subscription_active(self.last_viewed.load(Ordering::Relaxed), now)
     }
 
     /// Retains this node's report for future watchers, and returns the current watchers.
-    pub(crate) fn publish(&self, report: &ClientTrafficReport) -> Vec<NodeId> {
+    pub(crate) fn store_report_and_get_watchers(
+        &self,
+        report: &ClientTrafficReport,
+    ) -> Vec<NodeId> {
         let now = report.second;
-        let mut subscribers = self.lock_watchers();
-        let LoadWatchers { watchers, reports } = &mut *subscribers;
+        let mut subscribers = self.lock_dashboard_peers();
+        let PeersWithDashboard { watchers, reports } = &mut *subscribers;
         reports
             .retain(|retained| retained.second < now && now <= retained.second + RETENTION_SECONDS);
         reports.push_back(report.clone());
-        watchers.retain(|_, since| is_recent(*since, now));
+        watchers.retain(|_, since| is_subscription_active(*since, now));
         watchers.keys().copied().collect()
     }
 
     /// Registers or renews a watcher. For a new one, returns the reports that it may have missed.
-    pub(crate) fn add_watcher(&self, now: u64, peer: NodeId) -> Vec<ClientTrafficReport> {
-        let mut subscribers = self.lock_watchers();
+    pub(crate) fn add_dashboard_peer(&self, now: u64, peer: NodeId) -> Vec<ClientTrafficReport> {
+        let mut subscribers = self.lock_dashboard_peers();
         match subscribers.watchers.insert(peer, now) {
-            Some(since) if is_recent(since, now) => Vec::new(),
+            Some(since) if is_subscription_active(since, now) => Vec::new(),
             Some(_) | None => subscribers.reports.iter().cloned().collect(),
         }
     }
 
-    fn lock_watchers(&self) -> MutexGuard<'_, LoadWatchers> {
+    fn lock_dashboard_peers(&self) -> MutexGuard<'_, PeersWithDashboard> {
         self.subscribers.lock().expect("a panic ends the process")
     }
 
@@ -185,8 +188,8 @@ impl LoadHistory {
         sum.other_requests += others;
         sum.failed += u64::from(report.failed);
         sum.rejected += u64::from(report.rejected);
-        sum.read_times.add(&report.read_times);
-        sum.write_times.add(&report.write_times);
+        sum.read_times.add_bin_counts(&report.read_times);
+        sum.write_times.add_bin_counts(&report.write_times);
         if is_new {
             history.retain(|second, _| retained.contains(second));
         }
@@ -208,14 +211,14 @@ impl LoadHistory {
 pub(crate) struct LatencyHistogram(BTreeMap<u8, u64>);
 
 impl LatencyHistogram {
-    fn add(&mut self, bins: &[(u8, u32)]) {
+    fn add_bin_counts(&mut self, bins: &[(u8, u32)]) {
         for (bin, count) in bins {
             *self.0.entry((*bin).min(HISTOGRAM_BINS - 1)).or_default() += u64::from(*count);
         }
     }
 
     /// Returns the histogram of all durations in `parts`.
-    pub(crate) fn sum<'a>(parts: impl Iterator<Item = &'a Self>) -> Self {
+    pub(crate) fn merge_histograms<'a>(parts: impl Iterator<Item = &'a Self>) -> Self {
         let mut sum = Self::default();
         for (bin, count) in parts.flat_map(|part| &part.0) {
             *sum.0.entry(*bin).or_default() += count;
@@ -288,14 +291,14 @@ mod tests {
         let [first, _] = [100, 101].map(|second| {
             busy.count_request(Op::Get, &get_response(), Duration::ZERO);
             let report = busy.take_report(second);
-            assert_eq!(busy.publish(&report), []);
+            assert_eq!(busy.store_report_and_get_watchers(&report), []);
             report
         });
         watcher.record_report(101, from, &first);
         assert!(!watcher.has_open_dashboard(102));
         watcher.snapshot_and_subscribe(102);
         assert!(watcher.has_open_dashboard(102));
-        for report in busy.add_watcher(102, to) {
+        for report in busy.add_dashboard_peer(102, to) {
             watcher.record_report(102, from, &report);
         }
         assert!(
@@ -305,10 +308,13 @@ mod tests {
                 .map(|sum| sum.reads)
                 .eq([1, 1])
         );
-        assert_eq!(busy.add_watcher(103, to), []);
-        assert_eq!(busy.publish(&busy.take_report(103)), [to]);
+        assert_eq!(busy.add_dashboard_peer(103, to), []);
         assert_eq!(
-            busy.publish(&busy.take_report(104 + SUBSCRIPTION_SECONDS)),
+            busy.store_report_and_get_watchers(&busy.take_report(103)),
+            [to]
+        );
+        assert_eq!(
+            busy.store_report_and_get_watchers(&busy.take_report(104 + SUBSCRIPTION_SECONDS)),
             []
         );
     }
@@ -317,7 +323,7 @@ mod tests {
     fn percentile_error_is_at_most_one_eighth() {
         for micros in (3..16).flat_map(|power| [3_u64.pow(power), 2_u64.pow(power)]) {
             let mut times = LatencyHistogram::default();
-            times.add(&[(histogram_bin(Duration::from_micros(micros)), 1)]);
+            times.add_bin_counts(&[(histogram_bin(Duration::from_micros(micros)), 1)]);
             let found = times.percentile(50).unwrap();
             assert!(found.abs_diff(micros) <= micros / 8, "{found} for {micros}");
         }

@@ -26,7 +26,7 @@ where
 }
 
 /// Registers a series without labels.
-pub(super) fn register<M>(registry: &mut Registry, name: &str, help: &str) -> M
+pub(super) fn register_unlabelled<M>(registry: &mut Registry, name: &str, help: &str) -> M
 where
     M: Default + Clone + Metric,
 {

@@ -9,7 +9,7 @@ use prometheus_client::{
 };
 use quorate_wire::Response;
 
-use super::register::register;
+use super::register::register_unlabelled;
 
 /// The metrics of the responses to reads and writes.
 #[derive(Debug)]
@@ -32,7 +32,7 @@ impl ResponseMetrics {
         Self {
             siblings,
             context_bytes,
-            sloppy_writes: register(registry, "sloppy_quorum_writes", help),
+            sloppy_writes: register_unlabelled(registry, "sloppy_quorum_writes", help),
         }
     }
 

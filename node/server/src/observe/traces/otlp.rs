@@ -66,7 +66,7 @@ pub(crate) struct Tracer {
 impl Tracer {
     /// Returns `None` unless the environment names a usable endpoint.
     pub(crate) fn from_environment(node: &str) -> Option<Self> {
-        super::endpoint_variable()?;
+        super::collector_env_var()?;
         let exporter = SpanExporter::builder()
             .with_http()
             .with_protocol(Protocol::HttpBinary)

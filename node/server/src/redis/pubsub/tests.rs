@@ -12,8 +12,8 @@ use crate::{memory::budget::MemoryBudget, redis::peer_broadcast::PubSubMessage};
 
 const MIB: usize = 1 << 20;
 
-fn channels() -> Arc<Channels> {
-    Arc::new(Channels::new(
+fn channels() -> Arc<SubscriptionRegistry> {
+    Arc::new(SubscriptionRegistry::new(
         MemoryBudget::new(None, None).unwrap(),
         |_| {},
     ))
@@ -50,7 +50,7 @@ fn run(subscriber: &mut Subscriber, command: &str) -> Vec<String> {
         .collect()
 }
 
-fn subscribed(channels: &Arc<Channels>, command: &str) -> Subscriber {
+fn subscribed(channels: &Arc<SubscriptionRegistry>, command: &str) -> Subscriber {
     let mut subscriber = Subscriber::new(channels.clone());
     run(&mut subscriber, command);
     subscriber
@@ -94,12 +94,12 @@ async fn message_reaches_each_active_subscription_once() {
     }
     drop(other);
 
-    assert_eq!(channels.deliver("app", message("a", "1")).await, 2);
+    assert_eq!(channels.deliver_locally("app", message("a", "1")).await, 2);
     let sharded = PubSubMessage {
         is_sharded: true,
         ..message("a", "2")
     };
-    assert_eq!(channels.deliver("app", sharded).await, 1);
+    assert_eq!(channels.deliver_locally("app", sharded).await, 1);
     assert_eq!(format_reply(&one.next_message().await), "message a 1");
     let last = [
         "pmessage [ac]* a 1",
@@ -108,8 +108,8 @@ async fn message_reaches_each_active_subscription_once() {
         "unsubscribe b 1",
     ];
     assert_eq!(run(&mut one, "unsubscribe"), last);
-    assert_eq!(channels.deliver("app", message("b", "3")).await, 0);
-    one.reset();
+    assert_eq!(channels.deliver_locally("app", message("b", "3")).await, 0);
+    one.unsubscribe_all_silently();
     assert!(
         !one.is_subscribed()
             && one.subscribed_mode_error(lookup(b"get").unwrap()).is_none()
@@ -147,7 +147,11 @@ async fn unwritten_replies_count_towards_subscriber_backlog() {
     let channels = channels();
     let [mut reader, mut stuck] = [(); 2].map(|()| subscribed(&channels, "subscribe a"));
     let mut unwritten = Vec::new();
-    while channels.deliver("app", message("a", vec![0; MIB])).await == 2 {
+    while channels
+        .deliver_locally("app", message("a", vec![0; MIB]))
+        .await
+        == 2
+    {
         reader.next_message().await;
         unwritten.push(stuck.next_message().await);
         assert!(unwritten.len() <= 8);
@@ -169,13 +173,15 @@ async fn full_backlog_disconnects_subscribers_with_oldest_messages() {
     for number in 0..60 {
         stuck.push(subscribed(&channels, &format!("subscribe {number}")));
         channels
-            .deliver("app", message(&number.to_string(), vec![0; MIB / 4]))
+            .deliver_locally("app", message(&number.to_string(), vec![0; MIB / 4]))
             .await;
     }
     let is_open = |subscriber: &Subscriber| !subscriber.backlog_overflow_signal().is_cancelled();
     assert!(stuck.iter().all(is_open));
     assert_eq!(
-        channels.deliver("app", message("all", vec![0; MIB])).await,
+        channels
+            .deliver_locally("app", message("all", vec![0; MIB]))
+            .await,
         100
     );
     assert!(readers.iter().all(is_open) && !stuck[..30].iter().any(is_open));
@@ -191,8 +197,8 @@ fn expensive_patterns_are_matched_on_blocking_thread() {
         // Occupy the only blocking thread, so that only inline matching can complete.
         let (release, blocker) = std::sync::mpsc::channel::<()>();
         runtime.spawn_blocking(move || blocker.recv());
-        assert_eq!(channels.deliver("app", message("a", "")).await, 1);
-        let mut costly = pin!(channels.deliver("app", message(&"a".repeat(1_000), "")));
+        assert_eq!(channels.deliver_locally("app", message("a", "")).await, 1);
+        let mut costly = pin!(channels.deliver_locally("app", message(&"a".repeat(1_000), "")));
         let polled = costly
             .as_mut()
             .poll(&mut Context::from_waker(Waker::noop()));

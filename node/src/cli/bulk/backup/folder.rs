@@ -388,7 +388,10 @@ fn objects(url: &str) -> Result<Files, Failure> {
 fn objects(url: &str) -> Result<Files, Failure> {
     Err(Failure::usage(format!(
         "{url}: {}",
-        quorate_server::config::build_info::missing_feature("object stores", "object-store")
+        quorate_server::config::build_info::missing_feature_message(
+            "object stores",
+            "object-store"
+        )
     )))
 }
 

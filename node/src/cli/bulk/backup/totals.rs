@@ -78,7 +78,8 @@ impl BackupTotals {
 
     pub(super) fn to_json(&self, began: Instant) -> Value {
         let corrupt = self.corrupt.iter();
-        let corrupt = corrupt.map(|(bucket, key)| view::json(BucketKeyView::new(bucket, key)));
+        let corrupt =
+            corrupt.map(|(bucket, key)| view::to_json_value(BucketKeyView::new(bucket, key)));
         json!({
             "keys": self.keys, "siblings": self.siblings, "bytes": self.bytes,
             "damaged": corrupt.collect::<Vec<_>>(),

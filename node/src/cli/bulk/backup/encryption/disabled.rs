@@ -52,5 +52,5 @@ impl BackupKeys {
 }
 
 fn unsupported_message() -> String {
-    missing_feature("backup encryption", "encryption")
+    missing_feature_message("backup encryption", "encryption")
 }

@@ -65,7 +65,7 @@ impl RestoreCounts {
 
     pub(super) fn to_json(&self, name: &str) -> serde_json::Value {
         let failed = self.failed.iter().map(|(key, failure)| {
-            let mut json = view::json(BucketKeyView::new(name, key));
+            let mut json = view::to_json_value(BucketKeyView::new(name, key));
             json["code"] = json!(failure.code.as_str());
             json["message"] = json!(failure.message);
             json
@@ -73,7 +73,7 @@ impl RestoreCounts {
         let missing = self
             .missing
             .iter()
-            .map(|key| view::json(BucketKeyView::new(name, key)));
+            .map(|key| view::to_json_value(BucketKeyView::new(name, key)));
         json!({
             "bucket": name, "added": self.added, "replaced": self.replaced, "same": self.identical,
             "kept": self.kept_existing, "expired": self.expired, "failed": failed.collect::<Vec<_>>(),
