@@ -514,7 +514,7 @@ fn strong_write_in_network_partition_needs_site_with_most_owners() {
 /// The partitioned site cannot distinguish an abort from a forced commit that moved its strong keys away.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn site_that_missed_abort_rejects_strong_writes_until_heal() {
+fn site_that_missed_ring_change_abort_rejects_strong_writes_until_heal() {
     let mut options = sized_options(&[4, 3], "eu=3,us=3", "us=3");
     options.strong.clients = 1;
     options.strong.timeout_ms = 3_000;

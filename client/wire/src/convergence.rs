@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn convergence_wait_continues_on_stale_comparison_or_idle_mismatch() {
+    fn not_converged_while_comparison_is_old_or_digests_differ() {
         assert_eq!(
             converges_at(|second, report| report.pairs[0].agreed_ms_ago = Some(second * 1_000)),
             None

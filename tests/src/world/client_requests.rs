@@ -24,7 +24,7 @@ impl World {
             .hash_event(self.now, target as u64, attempt.serial);
         let process = &mut self.processes[target];
         if process.machine.is_none() {
-            // The connection is refused, so the client knows that nothing has happened.
+            // The port is closed, so the client knows that nothing has happened.
             self.record_connection_refused(&attempt);
             let outcome = CallOutcome::ConnectionRefused;
             self.queue.push(

@@ -117,12 +117,9 @@ impl Replica {
                     unreachable!("just encoded")
                 };
                 // A rejected increment has never left this node, so it needs no tracking.
-                check_record_size(&location.key, seen, stored, bytes_max, now_ms).inspect_err(
-                    |_| {
-                        self.counters
-                            .record_ack_state(dot, IncrementAckState::Acknowledged);
-                    },
-                )?;
+                let untracked = IncrementAckState::Acknowledged;
+                check_record_size(&location.key, seen, stored, bytes_max, now_ms)
+                    .inspect_err(|_| self.counters.record_ack_state(dot, untracked))?;
                 let result = JobResult::Coordinated {
                     dot: Some(dot),
                     changes: count,

@@ -622,7 +622,9 @@ async fn run_peer_links(
                 () = ended.cancelled() => {}
                 () = link.wait_until_replaced() => {}
                 () = host.stop_if_duplicate(&link) => {}
-                () = link.maintain_connection(endpoint, &redials, make_hello, |peer| host.check_credential_still_valid(peer)) => {}
+                () = link.maintain_connection(endpoint, &redials, make_hello, |peer| {
+                    host.check_credential_still_valid(peer)
+                }) => {}
                 () = joiner.fetch_config_on_removal(&host, &link) => {}
             }
         });

@@ -246,7 +246,7 @@ fn bucket_ids_differ_between_clusters() {
 }
 
 #[test]
-fn generations_have_own_index_ids_and_belong_to_one_bucket() {
+fn bucket_generations_have_own_index_ids_and_belong_to_one_bucket() {
     use quorate_wire::bulk_load::{BulkLoadChange, generation_name};
 
     let mut catalogue = Catalogue::with_default_bucket(5);

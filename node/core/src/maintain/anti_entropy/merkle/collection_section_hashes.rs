@@ -90,7 +90,7 @@ pub(crate) struct SectionHashIndex {
     idle_through_write: u64,
 }
 
-/// True if no record of another bucket or token can lie between these two.
+/// True if both keys have the same token and bucket. Such records are contiguous in the store.
 fn is_same_collection(left: &RecordKey, right: &RecordKey) -> bool {
     (left.token, left.bucket) == (right.token, right.bucket)
 }

@@ -434,7 +434,7 @@ fn renewal_has_no_effect_after_concurrent_delete() {
 }
 
 #[test]
-fn repeated_renewals_store_one_entry() {
+fn repeated_ttl_renewals_do_not_accumulate() {
     let mut replicas = starting_with(&put(0, "{}"));
     for at in 1..10 {
         replicas.write(0, &renew(at, at + 2));
