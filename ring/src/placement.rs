@@ -15,8 +15,8 @@ const FIRST_ID_RESERVED_FOR_RULES: u8 = 128;
 
 /// The id of a placement. Buckets with the same id have the same owners, and share a Merkle tree.
 ///
-/// An id below 128 is a replication factor in the ring's [home site](crate::Ring::home_site). A higher id
-/// refers to a [`PlacementRule`] in the ring, whose replica counts a ring change can modify.
+/// An id below 128 is a replication factor in the ring's [home site](crate::Ring::default_bucket_site). A
+/// higher id refers to a [`PlacementRule`] in the ring, whose replica counts a ring change can modify.
 ///
 /// Only a [`Ring`](crate::Ring) turns a placement into nodes. Other code compares placements, and
 /// stores or sends their one-byte [`id`](Self::id).

@@ -12,7 +12,7 @@ use quorate_core::storage::{Table, UnreadableError, Write};
 pub trait Engine {
     /// Reads one key. A missing record is reported as unreadable if it lies in a token range that the
     /// store has lost (a [gap](quorate_core::storage::lost_range)). Reads and scans return a record with its
-    /// [chunks](quorate_core::storage::chunks).
+    /// [chunks](quorate_core::storage::record_chunks).
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, UnreadableError>;
 
     /// Reads keys in order. A scan stops before the first corrupt item; it fails only if

@@ -42,11 +42,13 @@ pub enum Table {
     Hints = 3,
     /// The hashes of the Merkle trees' leaves, written in the same batches as the records.
     Trees = 4,
-    /// The [chunks](super::chunks) of the records in `Objects`. A read or scan of `Objects` includes them.
+    /// The [chunks](super::record_chunks) of the records in `Objects`. A read or scan of `Objects` includes
+    /// them.
     Chunks = 5,
-    /// The entries of [secondary indexes](super::index), written in the same batches as the records.
+    /// The entries of [secondary indexes](super::secondary_index), written in the same batches as the
+    /// records.
     Index = 6,
-    /// The logs of [feeds](super::feed), written in the same batches as the records.
+    /// The logs of [feeds](super::change_log), written in the same batches as the records.
     Feed = 7,
     /// The records [due for expiry or GC](super::expiry_gc_schedule), written in the same batches as the
     /// records.

@@ -7,8 +7,8 @@
 //!
 //! Only a [`Delta`] has a base. It is sent, but never stored, and [`decode`] rejects it.
 //!
-//! The [chunks] are the large values in the order of their versions, followed by the segment of operation
-//! ids.
+//! The [chunks](record_chunks) are the large values in the order of their versions, followed by the segment
+//! of operation ids.
 //!
 //! The checksum covers the bucket, the key, the first three bytes, the list of chunks with their hashes,
 //! and the body. So it also detects a record stored under the wrong key, and corruption of dots. A decoded

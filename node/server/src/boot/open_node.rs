@@ -150,15 +150,7 @@ pub(super) fn boot(
         Some(cluster_config) => Arc::new(cluster_config.ring_for_reads()),
         None => Arc::new(discovered.initial_ring.clone()),
     };
-    tracing::info!(
-        name = config.name,
-        engine = kind.name(),
-        uuid = %identity.uuid,
-        boot = identity.boot_count,
-        rebuilding = identity.rebuilding,
-        epoch = %ring.epoch(),
-        "opened the data directory"
-    );
+    log_opened(config, kind, &identity, &ring);
     let options = Options {
         me: me.id,
         initial_ring: Arc::new(discovered.initial_ring),
@@ -195,6 +187,18 @@ pub(super) fn boot(
         tokens: TokenVerifier::new(token_keys),
         membership_file: membership,
     })
+}
+
+fn log_opened(config: &NodeConfig, kind: EngineKind, identity: &Identity, ring: &Ring) {
+    tracing::info!(
+        name = config.name,
+        engine = kind.name(),
+        uuid = %identity.uuid,
+        boot = identity.boot_count,
+        rebuilding = identity.rebuilding,
+        epoch = %ring.epoch(),
+        "opened the data directory"
+    );
 }
 
 fn limits_from_config(config: &NodeConfig, budget: MemoryBudget) -> Limits {

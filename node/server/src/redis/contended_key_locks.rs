@@ -186,7 +186,7 @@ impl KeyLockHandle<'_> {
             }
             // Wait without claiming, or blind writers would keep queueing behind each other's claims.
             KeyAccessKind::BlindWrite => {
-                self.await_earlier_claims(self.next_queue_position()).await
+                self.await_earlier_claims(self.next_queue_position()).await;
             }
         }
         false

@@ -2,7 +2,7 @@
 
 use std::{io, path::PathBuf};
 
-use quorate_server::config::build_info::missing_feature;
+use quorate_server::config::build_info::missing_feature_message;
 
 use super::args::RecipientArgs;
 use crate::cli::failure::Failure;
