@@ -13,6 +13,7 @@ mod html;
 mod http_connections;
 mod key_distribution;
 mod key_value_generator;
+mod line_plot;
 mod message_and_sync_counts;
 mod options;
 mod progress;
