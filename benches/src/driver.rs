@@ -1,8 +1,9 @@
 //! The interface between the load generator and the stores that it measures.
 //!
 //! A driver for another store implements [`Driver`]. The driver decides how many connections it
-//! needs. It measures nothing, and retries only where the store's usual client does. To add a
-//! driver, give it a variant in [`TargetStore`] and a match arm in `runner::run_against`.
+//! needs. It measures nothing, and retries only where the store's usual client does, except in the failover
+//! comparison. To add a driver, give it a variant in [`TargetStore`] and a match arm in
+//! `runner::run_against`.
 
 #[cfg(feature = "etcd")]
 pub(crate) mod etcd;
@@ -11,10 +12,16 @@ pub(crate) mod quorate;
 pub(crate) mod redis;
 mod tcp;
 
-use std::{fmt::Debug, future::Future, str::FromStr};
+use std::{fmt::Debug, future::Future, str::FromStr, time::Duration};
 
 use bytes::Bytes;
 use quorate_wire::{ErrorBody, ErrorCode};
+
+/// How long the etcd driver waits before it retries, if retries are enabled. This is well below the election
+/// timeout. Without it, a put that was forwarded to a failed leader would wait for etcd's own timeout of 7 s.
+pub(crate) const ETCD_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(250);
+/// How long the etcd driver keeps retrying. This is also the default timeout of Quorate's client library.
+pub(crate) const ETCD_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A store under load. All clients of a run share one driver, and call it concurrently.
 pub(crate) trait Driver: Debug + Send + Sync + 'static {

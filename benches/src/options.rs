@@ -3,6 +3,7 @@
 use std::{
     path::{Path, PathBuf},
     str::FromStr,
+    sync::Arc,
     time::Duration,
 };
 
@@ -10,6 +11,7 @@ use bytesize::ByteSize;
 use clap::{Args, Parser, Subcommand, ValueEnum, value_parser};
 use humantime::parse_duration;
 use quorate_wire::{ErrorBody, ErrorCode};
+use tokio::sync::Notify;
 
 use crate::{
     driver::TargetStore, fault::FaultSchedule, key_value_generator::VALUE_BYTES_MIN, units,
@@ -310,16 +312,32 @@ pub(crate) struct RunOptions {
     /// Where to write the results as JSON, `-` for stdout.
     #[arg(long)]
     pub(crate) json: Option<PathBuf>,
+    /// Whether the etcd driver retries gets and puts on other members.
+    #[arg(skip)]
+    #[cfg_attr(not(feature = "etcd"), allow(dead_code, reason = "only for etcd"))]
+    pub(crate) retries_etcd_requests: bool,
+    /// Notified when the records exist and the warm-up begins.
+    #[arg(skip)]
+    pub(crate) load_started: Arc<Notify>,
 }
 
 /// The options of `quorate-bench peers`.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct PeersOptions {
+    /// Instead of throughput, compare the latency of Quorate and etcd while one server is killed or
+    /// paused. Changes the defaults to 3 rounds, 12s and 1000 records, and does not require Valkey.
+    #[arg(long)]
+    pub(crate) failover: bool,
+    /// Where to write the HTML report of --failover, with plots of latency over time.
+    #[arg(long, requires = "failover")]
+    pub(crate) report: Option<PathBuf>,
     /// How many times each store is started and measured; the table shows the medians.
     #[arg(long, default_value_t = 5, value_parser = value_parser!(u32).range(1..))]
+    #[arg(default_value_if("failover", "true", "3"))]
     pub(crate) rounds: u32,
-    /// Duration of each measurement; a round consists of fourteen measurements.
+    /// Duration of each measurement; a round consists of fourteen measurements, or eight with --failover.
     #[arg(long, default_value = "2s", value_parser = parse_duration)]
+    #[arg(default_value_if("failover", "true", "12s"))]
     pub(crate) duration: Duration,
     /// How long the same load runs before each measurement.
     #[arg(long, default_value = "500ms", value_parser = parse_duration)]
@@ -329,6 +347,7 @@ pub(crate) struct PeersOptions {
     pub(crate) clients: usize,
     /// Number of records; they are written before the measurements start.
     #[arg(long, default_value_t = 10_000)]
+    #[arg(default_value_if("failover", "true", "1000"))]
     pub(crate) records: usize,
     /// Size of each value, 16 bytes or more; with a range like 100..4KiB, each put picks a random
     /// size.
@@ -391,8 +410,10 @@ impl PeersOptions {
             dir: None,
             target: TargetStore::Quorate,
             also: Vec::new(),
-            report: None,
+            report: self.report.clone(),
             json: None,
+            retries_etcd_requests: false,
+            load_started: Arc::default(),
         };
         run.validated()
     }

@@ -91,6 +91,7 @@ async fn run_against(run: &RunOptions, target: &TargetStore) -> Result<RunReport
         #[cfg(feature = "etcd")]
         TargetStore::Etcd(servers) => {
             let driver = Etcd::connect(&servers.addresses, run.clients).await?;
+            let driver = driver.with_retries(run.retries_etcd_requests);
             run_with_driver(run, target, driver, processes, &dir).await
         }
         #[cfg(not(feature = "etcd"))]
@@ -273,6 +274,7 @@ async fn measure<D: Driver>(
         move || pace.release_due_ops()
     });
     let start = Instant::now();
+    run.load_started.notify_one();
     let begin = start + run.warm_up;
     let mut working = JoinSet::new();
     for worker in workers {

@@ -6,6 +6,7 @@
 
 mod cluster;
 mod compared_stores;
+mod failover;
 mod results_table;
 
 use std::{
@@ -13,6 +14,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use clap::ValueEnum as _;
 use indicatif::HumanDuration;
 use quorate_wire::{ErrorBody, ErrorCode};
 
@@ -45,13 +47,20 @@ pub(crate) async fn run(options: &PeersOptions) -> Result<bool, ErrorBody> {
 }
 
 async fn compare(options: &PeersOptions) -> Result<bool, ErrorBody> {
+    if options.failover {
+        return Box::pin(failover::compare(options)).await;
+    }
     let runs = [
         options.run_options(OpMix::Put)?,
         options.run_options(OpMix::Get)?,
     ];
     let mut contenders = Contender::ALL.to_vec();
     contenders.retain(|contender| !options.without.contains(&contender.product()));
-    let settings = describe_setup(options)?;
+    let settings = describe_setup(
+        options,
+        describe_load(options),
+        StoreProduct::value_variants(),
+    )?;
     let mut results = ResultsTable::default();
     let began = Instant::now();
     let mut done = 0;
@@ -94,9 +103,8 @@ fn time_left(began: Instant, done: usize, turns: usize) -> String {
     format!(", {} left", HumanDuration(left))
 }
 
-/// Describes the load, the stores and the machine as a Markdown list. Fails if a store cannot be measured.
-fn describe_setup(options: &PeersOptions) -> Result<String, ErrorBody> {
-    let mut lines = vec![format!(
+fn describe_load(options: &PeersOptions) -> String {
+    format!(
         "{} clients; {} records of {}, Zipfian. Medians of {} × {}, each after a warm-up of {}. In brackets: \
          the lowest and the highest ratio within a round.",
         options.clients,
@@ -105,12 +113,17 @@ fn describe_setup(options: &PeersOptions) -> Result<String, ErrorBody> {
         options.rounds,
         humantime::format_duration(options.duration),
         humantime::format_duration(options.warm_up),
-    )];
-    for product in [
-        StoreProduct::Quorate,
-        StoreProduct::Etcd,
-        StoreProduct::Valkey,
-    ] {
+    )
+}
+
+/// Describes the load, the stores and the machine as a Markdown list. Fails if a store cannot be measured.
+fn describe_setup(
+    options: &PeersOptions,
+    load: String,
+    products: &[StoreProduct],
+) -> Result<String, ErrorBody> {
+    let mut lines = vec![load];
+    for &product in products {
         if !options.without.contains(&product) {
             lines.push(cluster::describe(product, options)?);
         }

@@ -2,24 +2,61 @@
 //!
 //! Reads are linearizable, which is etcd's default. A write that follows a read is a transaction,
 //! and fails if the key has changed since that read. All other writes are plain puts.
+//!
+//! The crate does not retry. For the failover comparison, the driver does what a careful application would:
+//! it retries gets and plain puts, and avoids a member that has failed until that member responds to a probe.
 
 use std::{
     fmt,
-    sync::atomic::{AtomicUsize, Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicUsize, Ordering},
+    },
+    time::{Duration, Instant},
 };
 
 use bytes::Bytes;
-use etcd_client::{Client, Compare, CompareOp, GetOptions, Txn, TxnOp};
+use etcd_client::{Client, Compare, CompareOp, GetOptions, KvClient, Txn, TxnOp};
 use quorate_wire::{ErrorBody, ErrorCode};
+use tokio::time::{sleep, timeout};
 
-use crate::driver::{Driver, ReadValues};
+use crate::driver::{Driver, ETCD_ATTEMPT_TIMEOUT, ETCD_REQUEST_TIMEOUT, ReadValues};
 
 /// Number of clients that share one HTTP/2 connection. More connections cost etcd more CPU time.
 const CLIENTS_PER_CONNECTION: usize = 32;
+/// The pause between probes, and before every retry but the first.
+const RETRY_PAUSE: Duration = Duration::from_millis(25);
+
+struct Connection {
+    client: Client,
+    is_avoided: AtomicBool,
+}
+
+impl Connection {
+    /// Keeps new requests away until the member serves a linearizable read. A status request would prove
+    /// too little, because reads can stay blocked on one member after an election.
+    fn avoid(self: &Arc<Self>) {
+        if self.is_avoided.swap(true, Ordering::Relaxed) {
+            return;
+        }
+        let weak = Arc::downgrade(self);
+        tokio::spawn(async move {
+            while let Some(connection) = weak.upgrade() {
+                let mut client = connection.client.kv_client();
+                if let Ok(Ok(_)) = timeout(ETCD_ATTEMPT_TIMEOUT, client.get("probe", None)).await {
+                    connection.is_avoided.store(false, Ordering::Relaxed);
+                    return;
+                }
+                sleep(RETRY_PAUSE).await;
+            }
+        });
+    }
+}
 
 /// Connections to the members of an etcd cluster. Requests use them round-robin.
 pub(crate) struct Etcd {
-    connections: Vec<Client>,
+    connections: Vec<Arc<Connection>>,
+    retries: bool,
     next_index: AtomicUsize,
 }
 
@@ -46,18 +83,27 @@ impl Etcd {
                 .map_err(connect_error)?;
             // The crate connects lazily. A read shows that the member is there, and has a leader.
             client.get("probe", None).await.map_err(connect_error)?;
-            connections.push(client);
+            connections.push(Arc::new(Connection {
+                client,
+                is_avoided: AtomicBool::new(false),
+            }));
         }
         Ok(Self {
             connections,
+            retries: false,
             next_index: AtomicUsize::new(0),
         })
     }
 
+    pub(crate) fn with_retries(self, retries: bool) -> Self {
+        Self { retries, ..self }
+    }
+
     /// Returns the index of the leader among the addresses that were given to [`connect`](Self::connect).
-    pub(crate) async fn leader(mut self) -> Result<usize, ErrorBody> {
-        for (index, connection) in self.connections.iter_mut().enumerate() {
-            let status = connection.status().await.map_err(unknown_outcome)?;
+    pub(crate) async fn leader(self) -> Result<usize, ErrorBody> {
+        for (index, connection) in self.connections.iter().enumerate() {
+            let mut client = connection.client.maintenance_client();
+            let status = client.status().await.map_err(unknown_outcome)?;
             if status
                 .header()
                 .is_some_and(|own| own.member_id() == status.leader())
@@ -68,13 +114,48 @@ impl Etcd {
         Err(ErrorBody::new(ErrorCode::Unavailable, "etcd has no leader"))
     }
 
-    fn next_connection(&self) -> etcd_client::KvClient {
-        let next_index = self.next_index.fetch_add(1, Ordering::Relaxed);
-        self.connections[next_index % self.connections.len()].kv_client()
+    /// Returns the next connection that is not avoided, or any connection if all are.
+    fn next_connection(&self) -> &Arc<Connection> {
+        let count = self.connections.len();
+        let next = || &self.connections[self.next_index.fetch_add(1, Ordering::Relaxed) % count];
+        (0..count)
+            .map(|_| next())
+            .find(|connection| !connection.is_avoided.load(Ordering::Relaxed))
+            .unwrap_or_else(next)
+    }
+
+    /// Sends a request, and repeats it after an error or a timeout if retries are enabled.
+    async fn send<T, F>(&self, request: impl Fn(KvClient) -> F) -> Result<T, ErrorBody>
+    where
+        F: Future<Output = Result<T, etcd_client::Error>>,
+    {
+        if !self.retries {
+            let client = self.next_connection().client.kv_client();
+            return request(client).await.map_err(unknown_outcome);
+        }
+        let deadline = Instant::now() + ETCD_REQUEST_TIMEOUT;
+        let mut is_retry = false;
+        loop {
+            let connection = self.next_connection();
+            let attempt = request(connection.client.kv_client());
+            let error = match timeout(ETCD_ATTEMPT_TIMEOUT, attempt).await {
+                Ok(Ok(response)) => return Ok(response),
+                Ok(Err(error)) => unknown_outcome(error),
+                Err(elapsed) => unknown_outcome(elapsed),
+            };
+            connection.avoid();
+            if Instant::now() >= deadline {
+                return Err(error);
+            }
+            if is_retry {
+                sleep(RETRY_PAUSE).await;
+            }
+            is_retry = true;
+        }
     }
 }
 
-fn unknown_outcome(error: etcd_client::Error) -> ErrorBody {
+fn unknown_outcome(error: impl fmt::Display) -> ErrorBody {
     ErrorBody::new(ErrorCode::UnknownOutcome, format!("etcd: {error}"))
 }
 
@@ -83,8 +164,8 @@ impl Driver for Etcd {
     type Context = i64;
 
     async fn read(&self, key: &str) -> Result<ReadValues<i64>, ErrorBody> {
-        let response = self.next_connection().get(key, None).await;
-        let entry = response.map_err(unknown_outcome)?.take_kvs().pop();
+        let get = |mut client: KvClient| async move { client.get(key, None).await };
+        let entry = self.send(get).await?.take_kvs().pop();
         let revision = entry
             .as_ref()
             .map_or(0, etcd_client::KeyValue::mod_revision);
@@ -101,18 +182,18 @@ impl Driver for Etcd {
         value: Bytes,
         context: Option<&i64>,
     ) -> Result<Option<i64>, ErrorBody> {
-        let mut connection = self.next_connection();
         let Some(&revision) = context else {
-            connection
-                .put(key, value, None)
-                .await
-                .map_err(unknown_outcome)?;
+            let value = &*value;
+            let put = |mut client: KvClient| async move { client.put(key, value, None).await };
+            self.send(put).await?;
             return Ok(None);
         };
         let put_if_unchanged = Txn::new()
             .when([Compare::mod_revision(key, CompareOp::Equal, revision)])
             .and_then([TxnOp::put(key, value, None)]);
-        let response = connection.txn(put_if_unchanged).await;
+        // Not retried: if the first attempt was applied, a retry would report a conflict.
+        let mut client = self.next_connection().client.kv_client();
+        let response = client.txn(put_if_unchanged).await;
         if response.map_err(unknown_outcome)?.succeeded() {
             Ok(None)
         } else {
@@ -123,7 +204,8 @@ impl Driver for Etcd {
 
     async fn scan(&self, key: &str, count: u8) -> Result<Vec<Bytes>, ErrorBody> {
         let range = GetOptions::new().with_from_key().with_limit(count.into());
-        let response = self.next_connection().get(key, Some(range)).await;
+        let mut client = self.next_connection().client.kv_client();
+        let response = client.get(key, Some(range)).await;
         let first = response
             .map_err(unknown_outcome)?
             .take_kvs()

@@ -1,7 +1,7 @@
 //! Starts three servers of a store on loopback, and stops them again.
 //!
-//! A cluster is ready when all three servers take part in writes. No store is measured with a server
-//! missing, because that would spare it a third of its work.
+//! A cluster is ready when all three servers take part in writes. Throughput is never measured with a
+//! server missing, because that would spare the store a third of its work.
 
 use std::{
     fs::{self, File},
@@ -13,6 +13,10 @@ use std::{
 };
 
 use bytes::Bytes;
+use nix::{
+    sys::signal::{Signal, kill},
+    unistd::Pid,
+};
 use quorate_wire::{ErrorBody, ErrorCode};
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -61,9 +65,12 @@ pub(super) fn describe(product: StoreProduct, options: &PeersOptions) -> Result<
         ),
         StoreProduct::Etcd => (
             "the package etcd-server from Debian, or etcd from conda-forge",
-            "3 members with the default settings; linearizable reads. \
-             Ratios are to the faster of its two rows"
-                .to_owned(),
+            "3 members with the default settings; linearizable reads".to_owned()
+                + if options.failover {
+                    ""
+                } else {
+                    ". Ratios are to the faster of its two rows"
+                },
         ),
         StoreProduct::Valkey => (
             "the package valkey-server from Debian or conda-forge",
@@ -90,6 +97,14 @@ pub(super) fn describe(product: StoreProduct, options: &PeersOptions) -> Result<
     ))
 }
 
+/// The role of the server that a fault affects. Only etcd has a leader and followers.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Victim {
+    Any,
+    Leader,
+    Follower,
+}
+
 /// The running servers of a contender. Dropping the cluster stops them, and deletes their data.
 #[derive(Debug)]
 pub(super) struct LocalCluster {
@@ -100,6 +115,8 @@ pub(super) struct LocalCluster {
     servers: Vec<(u32, PathBuf)>,
     /// The servers that are children of this process. Those of `quorate dev` are not.
     children: Vec<Child>,
+    /// The server that a fault has paused.
+    paused: Option<Pid>,
     dir: TempDir,
 }
 
@@ -120,6 +137,7 @@ impl LocalCluster {
             base_port: options.base_port,
             servers: Vec::new(),
             children: Vec::new(),
+            paused: None,
             dir: dir.map_err(internal_error)?,
         };
         cluster.target = match contender {
@@ -173,6 +191,29 @@ impl LocalCluster {
         Err(internal_error(format!(
             "one of the {name} servers has exited. Its log ends with:\n{tail}"
         )))
+    }
+
+    /// Kills or pauses a server, which [`check_alive`](Self::check_alive) then ignores. Successive rounds
+    /// choose different servers where the role allows it.
+    pub(super) async fn fail_server(
+        &mut self,
+        victim: Victim,
+        round: usize,
+        signal: Signal,
+    ) -> Result<(), ErrorBody> {
+        // Look up the leader again, because there may have been an election since the start.
+        let index = match victim {
+            Victim::Any => round,
+            Victim::Leader => self.etcd_leader().await?,
+            Victim::Follower => self.etcd_leader().await? + 1 + round % 2,
+        };
+        self.check_alive()?;
+        let (pid, _) = self.servers.remove(index % self.servers.len());
+        let pid = Pid::from_raw(pid.try_into().map_err(internal_error)?);
+        kill(pid, signal).map_err(internal_error)?;
+        self.paused = (signal == Signal::SIGSTOP).then_some(pid);
+        print_note(&format!("sent {signal} to process {pid}"));
+        Ok(())
     }
 
     /// Starts the nodes, and creates a bucket. Returns a bearer token.
@@ -238,15 +279,23 @@ impl LocalCluster {
             self.spawn(etcd.arg("--data-dir"), index)?;
         }
         let mut servers = self.servers(PortGroup::Native, None);
-        #[cfg(feature = "etcd")]
-        let find_leader = async || Etcd::connect(&servers.addresses, 1).await?.leader().await;
-        #[cfg(not(feature = "etcd"))]
-        let find_leader = async || Err(no_etcd_driver());
-        let leader = self.wait_until_ready(find_leader).await?;
+        let leader = self.etcd_leader().await?;
         if self.contender == Contender::EtcdLeader {
             servers.addresses = vec![servers.addresses.remove(leader)];
         }
         Ok(TargetStore::Etcd(servers))
+    }
+
+    /// Waits until all members respond, and returns the index of the leader.
+    async fn etcd_leader(&self) -> Result<usize, ErrorBody> {
+        #[cfg(feature = "etcd")]
+        let find_leader = async || {
+            let servers = self.servers(PortGroup::Native, None);
+            Etcd::connect(&servers.addresses, 1).await?.leader().await
+        };
+        #[cfg(not(feature = "etcd"))]
+        let find_leader = async || Err(no_etcd_driver());
+        self.wait_until_ready(find_leader).await
     }
 
     async fn start_valkey(&mut self) -> Result<TargetStore, ErrorBody> {
@@ -345,6 +394,10 @@ impl LocalCluster {
 
 impl Drop for LocalCluster {
     fn drop(&mut self) {
+        if let Some(pid) = self.paused {
+            // A paused node cannot shut down gracefully.
+            let _ = kill(pid, Signal::SIGKILL);
+        }
         for child in &mut self.children {
             // An error means that the server has already ended.
             let _ = child.kill().and_then(|()| child.wait());

@@ -58,6 +58,30 @@ fn bench_peers_reports_puts_and_gets_for_every_interface() {
 }
 
 #[test]
+fn bench_peers_failover_reports_and_plots_killed_and_paused_nodes() {
+    let dev = DevCluster::unstarted();
+    let line = "--failover --without etcd --rounds 1 --duration 4s --report failover.html";
+    let output = bench_peers(&dev, line).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    let table = String::from_utf8(output.stdout).unwrap();
+    let progress = String::from_utf8(output.stderr).unwrap();
+    for (fault, sent) in [("killed", "sent SIGKILL"), ("paused", "sent SIGSTOP")] {
+        assert_eq!(progress.matches(sent).count(), 2, "{progress}");
+        for mode in ["siblings", "strong"] {
+            let start = format!("| {fault} | Quorate node, {mode} | ");
+            let row = table.lines().find_map(|line| line.strip_prefix(&start));
+            let cells: Vec<_> = row.expect(&table).split(" | ").collect();
+            assert_ne!(cells[3], "0", "the requests: {table}");
+        }
+    }
+    let report = dev.dir.path().join("failover.html");
+    let page = fs::read_to_string(&report).unwrap();
+    assert_eq!(page.matches("<polyline").count(), 4, "{page}");
+    fs::remove_file(report).unwrap();
+    assert_cleaned_up(&dev);
+}
+
+#[test]
 fn bench_peers_stops_servers_and_deletes_data_on_sigint() {
     let dev = DevCluster::unstarted();
     let mut command = bench_peers(&dev, "--without etcd,valkey --duration 1h");
