@@ -1,11 +1,12 @@
 // The client's view of the cluster (site, time and nodes), and the choice of the next node.
 //
-// The client uses one node until that node fails, and prefers seeds: the addresses that the caller passed. A
-// discovered address may be unreachable or lead to another cluster, so it must pass a probe before it gets
-// calls. Nothing runs in the background: calls refresh stale state.
+// The client uses one node until that node fails or is slow, and prefers seeds: the addresses that the caller
+// passed. A discovered address may be unreachable or lead to another cluster, so it must pass a probe before
+// it gets calls. Nothing runs in the background: calls refresh stale state.
 
 import { bytes } from "./bytes.js";
 import { InvalidError, invalid } from "./errors.js";
+import { HedgeBudget, Latencies } from "./latency.js";
 import { OpIdAllocator } from "./op-ids.js";
 import { classifyException, type Failure, classifyReply, noResponseError } from "./retry.js";
 import { type Signals, SingleFlight, waitFor, deadlineIn } from "./time.js";
@@ -18,6 +19,7 @@ import {
   type Transport,
 } from "./transport.js";
 import type { ClientOptions } from "./types.js";
+import { Watchdog } from "./watchdog.js";
 import { parse } from "./wire.js";
 
 /** Each traffic class has its own pool, so that none can starve another. */
@@ -26,6 +28,7 @@ export type TrafficClass = "plain" | "wait" | "lock";
 const NODE_LIST_TTL_MS = 60_000;
 /** How long after a node's failure other nodes are preferred. */
 const AVOID_FOR_MS = 10_000;
+const SLOW_FOR_MAX_MS = 30_000;
 const PROBES_MAX = 8;
 
 export class Node {
@@ -33,6 +36,11 @@ export class Node {
   isProbed = false;
   /** Undefined while the node is healthy. */
   avoidUntil: number | undefined;
+  slowUntil = 0;
+  respondedAt = -Infinity;
+  wroteAt = -Infinity;
+  nextProbe = 0;
+  ignoredProbeAt = -Infinity;
   /** `Retry-After` pauses by traffic class: a node at its limit of waiters may still serve plain calls. */
   readonly pauses: { [L in TrafficClass]?: { until: number; failure: Failure } } = {};
   readonly discovery = new SingleFlight<Reply | Failure>();
@@ -49,11 +57,13 @@ export class Node {
 
 export class Nodes {
   readonly opIds = new OpIdAllocator();
+  readonly latencies = new Latencies();
+  readonly hedges = new HedgeBudget();
   readonly #options: ClientOptions;
   readonly #transport: Promise<Transport>;
   readonly #discovers: boolean;
   readonly #probing = new SingleFlight<void>();
-  /** All known nodes. The most recently failed one is last. */
+  /** All known nodes. The most recently failed or slow one is last. */
   #nodes: Node[];
   #site: string | undefined;
   /** Set if a seed turns out to be in a different site from `#site`. */
@@ -85,8 +95,17 @@ export class Nodes {
   /** Returns the nodes that may get calls, the best one first. */
   usable(): Node[] {
     const now = performance.now();
-    const rank = (node: Node) => ((node.avoidUntil ?? 0) > now ? 2 : Number(!node.isSeed));
+    const rank = ({ avoidUntil = 0, slowUntil, isSeed }: Node) => {
+      if (avoidUntil > now) return Number.MAX_VALUE;
+      return slowUntil > now ? 2 + slowUntil : Number(!isSeed);
+    };
     return this.#nodes.filter((node) => node.isSeed || node.isProbed).sort((a, b) => rank(a) - rank(b));
+  }
+
+  /** Returns the best other node, unless all have failed recently. */
+  alternativeTo(node: Node): Node | undefined {
+    const isHealthy = (one: Node) => (one.avoidUntil ?? 0) <= performance.now() && !one.pausedFor("plain");
+    return this.usable().find((one) => one !== node && isHealthy(one));
   }
 
   /** Counts the nodes that a call could use, including discovered ones that have not been probed yet. */
@@ -96,6 +115,16 @@ export class Nodes {
 
   avoid(node: Node): void {
     node.avoidUntil = performance.now() + AVOID_FOR_MS;
+    this.#moveToEnd(node);
+  }
+
+  /** Prefers other nodes for a time proportional to the delay, so that the worst node ranks last. */
+  markSlow(node: Node, delay: number): void {
+    node.slowUntil = Math.max(node.slowUntil, performance.now() + Math.min(100 * delay, SLOW_FOR_MAX_MS));
+    this.#moveToEnd(node);
+  }
+
+  #moveToEnd(node: Node): void {
     this.#nodes.sort((a, b) => Number(a === node) - Number(b === node));
   }
 
@@ -119,7 +148,7 @@ export class Nodes {
       this.#listedAt = performance.now(); // Concurrent calls keep using the old list.
     }
     const reply = await node.discovery.join(limit, signals, async (signal) => {
-      const first = await this.#discover(node, limit, signal);
+      const first = await this.#discover(node, limit, signal, new Watchdog(this, node));
       // If a blocked event loop delayed the response, its cluster time is stale, so fetch it again.
       const isOld = !("error" in first) && first.header("x-quorate-time") && !this.opIds.isFresh();
       return needsTime && isOld ? this.#discover(node, limit, signal) : first;
@@ -163,6 +192,7 @@ export class Nodes {
     request: HttpRequest,
     limit: number,
     signals: Signals,
+    watchdog?: Watchdog,
   ): Promise<Reply | Failure> {
     const transport = await this.#transport;
     const headers = {
@@ -176,8 +206,18 @@ export class Nodes {
     const fail = (error: unknown) => classifyException(error, { mayBeSent: exchange?.mayBeSent() ?? false });
     const reply = await waitFor<Reply | Failure>(deadlineIn(limit), signals, (report) => {
       exchange = transport.send({ ...request, url: node.url + request.url, headers });
-      exchange.reply.catch(fail).then(report);
-      return exchange.cancel;
+      const { reply, cancel } = exchange;
+      const receive = (received: Reply) => {
+        node.respondedAt = performance.now();
+        return received;
+      };
+      reply.then(receive, fail).then(report);
+      if (!watchdog || this.#nodes.length === 1) return cancel;
+      const stop = watchdog.start(exchange, limit, (end) => report(end instanceof Error ? fail(end) : end));
+      return () => {
+        stop();
+        cancel();
+      };
     }).catch(() => fail(new Error("aborted")));
     if (reply === undefined) return fail(await this.#timeoutError(node, limit));
     // A 401 may come from another cluster, so ignore its time and site.
@@ -198,10 +238,11 @@ export class Nodes {
     if (seedSite !== this.#site) this.#secondSite = seedSite;
   }
 
-  async #discover(node: Node, limit: number, signal: AbortSignal): Promise<Reply | Failure> {
-    const reply = await this.exchange(node, { method: "GET", url: "/v1/nodes", headers: {} }, limit, [
-      signal,
-    ]);
+  async #discover(node: Node, limit: number, signal: AbortSignal, watchdog?: Watchdog) {
+    const request = { method: "GET", url: "/v1/nodes", headers: {} };
+    const sent = performance.now();
+    const reply = await this.exchange(node, request, limit, [signal], watchdog);
+    if (!("error" in reply)) this.latencies.record(request.url, performance.now() - sent);
     const members = "error" in reply ? undefined : membersOf(reply);
     if (!members) return reply;
     const known = new Map(this.#nodes.map((one) => [one.url, one]));

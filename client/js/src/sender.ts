@@ -9,6 +9,7 @@ import { backoff, type Failure, RetryBudget, combineFailures } from "./retry.js"
 import { now, type Signals, sleep, throwIfAborted } from "./time.js";
 import { IS_NODE } from "./transport.js";
 import type { CallOptions, ClientOptions } from "./types.js";
+import { Watchdog } from "./watchdog.js";
 
 export interface SendOptions extends CallOptions {
   /** When the call began, if this is not its first request. */
@@ -138,6 +139,7 @@ export class Sender {
       const node = await this.#chooseNode(run);
       if (!node) break;
       const began = now();
+      const { respondedAt } = node;
       const part = run.pending.slice(0, run.partSize);
       const results = await this.#attempt(run, part, node);
       results.forEach((result, at) => part[at]?.record(result, node, this.nodes.opIds));
@@ -146,7 +148,8 @@ export class Sender {
       run.pending = [...run.pending.slice(part.length), ...failed];
       if (failed.length < part.length) {
         extendDeadline(run);
-        node.avoidUntil = undefined;
+        // The response to a hedge does not show that this node has recovered.
+        if (node.respondedAt > respondedAt) node.avoidUntil = undefined;
         this.#budget.deposit();
         this.#pools[run.traffic].recordResponse(now() - began);
       }
@@ -228,11 +231,14 @@ export class Sender {
     for (const operation of pending) operation.assignId(this.nodes.opIds);
     const time = limit();
     // Give the node a shorter timeout, because only the node can confirm that nothing was applied.
-    const { request, decode } = run.isBatch
-      ? encodeBatch(pending, time * 0.8)
-      : encodeSingle(first, time * 0.8);
-    const reply = await this.nodes.exchange(node, request, time + (first.call.waitMs ?? 0), signals);
-    return "error" in reply ? pending.map(() => reply) : decode(reply);
+    const encoded = run.isBatch ? encodeBatch(pending, time * 0.8) : encodeSingle(first, time * 0.8);
+    const { waitMs } = first.call;
+    const call = run.isBatch ? undefined : first.call;
+    const watchdog = waitMs === undefined ? new Watchdog(this.nodes, node, encoded, call) : undefined;
+    const reply = await this.nodes.exchange(node, encoded.request, time + (waitMs ?? 0), signals, watchdog);
+    const results = "error" in reply ? pending.map(() => reply) : encoded.decode(reply);
+    if (!results.some((result) => "error" in result)) watchdog?.recordSuccess();
+    return results;
   }
 }
 

@@ -62,6 +62,7 @@ export function socketTransport(ca: string | undefined, maxConnections: number):
     const isSecure = url.startsWith("https:");
     let request: http.ClientRequest | undefined;
     let isConnected = false;
+    let isResponding = false;
     let isOver = false;
     const receive = async (): Promise<Reply> => {
       if (performance.now() - lastSent > RECHECK_SOCKETS_MS) {
@@ -78,6 +79,7 @@ export function socketTransport(ca: string | undefined, maxConnections: number):
         if (sent.reusedSocket) isConnected = true;
         else socket.once(isSecure ? "secureConnect" : "connect", () => (isConnected = true));
       });
+      sent.on("response", () => (isResponding = true));
       const reply = await readReply(sent.end(body));
       // A proxy may reject a body without reading it. The socket cannot be reused then.
       isOver = sent.writableFinished;
@@ -87,7 +89,7 @@ export function socketTransport(ca: string | undefined, maxConnections: number):
       if (!isOver) request?.destroy();
       isOver = true;
     };
-    return { reply: receive(), mayBeSent: () => isConnected, cancel };
+    return { reply: receive(), mayBeSent: () => isConnected, isResponding: () => isResponding, cancel };
   };
   const awaitsDns = (url: string) => resolver.isUnresolved(new URL(url).hostname);
   return { send, awaitsDns, close: () => [plain, secure].forEach((agent) => agent.destroy()) };

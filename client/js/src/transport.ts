@@ -21,6 +21,8 @@ export interface Exchange {
   reply: Promise<Reply>;
   /** False only if it is certain that no byte of the request was sent. */
   mayBeSent(): boolean;
+  /** True once the headers of the reply have arrived. */
+  isResponding(): boolean;
   /** Closes the connection, unless the reply is complete. */
   cancel(): void;
 }
@@ -37,11 +39,13 @@ export function fetchTransport(custom: ClientOptions["fetch"]): Transport {
     const controller = new AbortController();
     const { signal } = controller;
     let mayBeSent = true;
+    let isResponding = false;
     const receive = async (): Promise<Reply> => {
       try {
         // Bypass the browser's cache, which would serialise concurrent reads of the same URL.
         const init: RequestInit = { ...request, signal, redirect: "manual", cache: "no-store" };
         const response = await (custom ?? fetch)(url, init);
+        isResponding = true;
         const header = (name: string) => response.headers.get(name) ?? undefined;
         return { status: response.status, header, text: await response.text() };
       } catch (error) {
@@ -49,7 +53,8 @@ export function fetchTransport(custom: ClientOptions["fetch"]): Transport {
         throw error;
       }
     };
-    return { reply: receive(), mayBeSent: () => mayBeSent, cancel: () => controller.abort() };
+    const cancel = () => controller.abort();
+    return { reply: receive(), mayBeSent: () => mayBeSent, isResponding: () => isResponding, cancel };
   };
   return { send, close() {} };
 }

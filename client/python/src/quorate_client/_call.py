@@ -16,6 +16,7 @@ from ._arguments import duration, to_bytes
 from ._cluster import Cluster, HttpRequest, Node
 from ._errors import BadAnswer, QuorateError, Unavailable, UnknownOutcome, convert_error
 from ._http import Deadline, Reply
+from ._latency import RequestKind
 from ._op_ids import timestamp_of
 from ._pool import TrafficClass
 from ._responses import parse_response
@@ -52,6 +53,12 @@ class Request:
     id_assigned_at: float = -math.inf
     node: Node | None = None
     """The node of the last attempt."""
+
+    def kind(self) -> RequestKind | None:
+        """Returns None if the duration is unpredictable, as for a key listing."""
+        if "key" not in self.query and not self.path.startswith("/index/"):
+            return None
+        return RequestKind(self.method == "GET", self.path, self.query.get("sites"))
 
     def needs_id(self) -> bool:
         return self.has_op_id and not self.op_id
@@ -123,9 +130,8 @@ def call(
     if request.waits_until is not None:
         timer.reset(timer.timeout + max(request.waits_until - time.monotonic(), 0))
     try:
-        return (
-            yield from RetryLoop(cluster, timer, request.traffic, needs_time=request.needs_id).run(attempt)
-        )
+        attempts = RetryLoop(cluster, timer, request.traffic, needs_time=request.needs_id)
+        return (yield from attempts.run(attempt, request.kind()))
     except QuorateError as last:
         error = request.final_error(last)
     raise error

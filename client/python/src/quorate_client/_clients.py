@@ -51,7 +51,7 @@ class _BaseClient:
         calls concurrently, not counting waits, feeds and lock renewals.
 
         The client uses only nodes of `site`, which defaults to the site of the first node to respond. It uses
-        one node until that node fails. With `shuffle=False`, it tries the addresses in order. With
+        one node until it fails or is slow. With `shuffle=False`, it tries the addresses in order. With
         `discover`, it then tries the site's other nodes, unless an address has a path, as behind a proxy.
         """
         ArgumentValidator(_BaseClient.__init__).check(

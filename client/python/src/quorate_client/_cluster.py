@@ -14,11 +14,13 @@ from dataclasses import dataclass
 
 from ._errors import InvalidArgument
 from ._http import Address, Deadline, Reply
+from ._latency import HedgeBudget, Latencies
 from ._op_ids import OpIdAllocator
 from ._pool import AdmissionQueue, ConnectionPool, ProcessLocal, TrafficClass, queues
 from ._steps import Steps, Timer
 
 _DEFAULT_TIMEOUT = 10
+_AVOID_SECONDS = 30
 
 
 @dataclass(eq=False, slots=True)
@@ -29,14 +31,31 @@ class Node:
     """False for a discovered node until it responds, because its address may be unreachable from here."""
     failed_at: float = -math.inf
     avoided_until: float = -math.inf
+    slow_until: float = -math.inf
+    responded_at: float = -math.inf
+    wrote_at: float = -math.inf
+    next_probe: float = -math.inf
+    ignored_probe_at: float = -math.inf
 
-    def avoid(self, seconds: float = 30) -> None:
+    def avoid(self, seconds: float = _AVOID_SECONDS) -> None:
         self.failed_at = time.monotonic()
         self.avoided_until = self.failed_at + seconds
 
-    def rank(self) -> tuple[bool, bool, float]:
-        """The sort key for choosing a node, lowest first. It keeps a client on one node until that fails."""
-        return self.avoided_until > time.monotonic(), not self.is_seed, self.failed_at
+    def mark_slow(self, delay: float) -> None:
+        """Prefers other nodes for a time proportional to the delay, so that the worst node ranks last."""
+        self.slow_until = max(self.slow_until, time.monotonic() + min(100 * delay, _AVOID_SECONDS))
+
+    def rank(self) -> tuple[bool, bool, float, bool, float]:
+        """The sort key for choosing a node, lowest first. Calls stay on a node until it fails or is slow."""
+        now = time.monotonic()
+        is_avoided = self.avoided_until > now
+        return (
+            is_avoided,
+            not self.is_verified,
+            self.slow_until if self.slow_until > now and not is_avoided else -math.inf,
+            not self.is_seed,
+            self.failed_at if is_avoided else max(self.failed_at, self.slow_until),
+        )
 
 
 class RetryBudget:
@@ -100,6 +119,8 @@ class Cluster:
         self.pools = ProcessLocal(lambda: ConnectionPool(config.tls, config.max_connections))
         # When a node dies, all requests in flight need a retry token at the same time.
         self.budget = RetryBudget(max(100, 2 * config.max_connections))
+        self.hedges = HedgeBudget()
+        self.latencies = Latencies()
         self.ids = OpIdAllocator()
 
     def timer(self, timeout: float | None = None) -> Timer:
@@ -125,8 +146,10 @@ class Cluster:
         for name, value in message.headers.items():
             head += f"{name}: {value}\r\n"
         request = f"{head}\r\n".encode() + message.body
+        deadline.request_bytes = len(request)
         sent = time.monotonic()
         reply = yield from self.pools.current().exchange(address, request, deadline, message.wait)
+        node.responded_at = time.monotonic()
         # Ignore the time and site in an unverified node's error: it may belong to another cluster.
         if node.is_verified or reply.status == 200:
             self.has_time = self.ids.observe_time(reply.header(b"x-quorate-time"), sent)

@@ -40,13 +40,18 @@ def resolve(host: str, port: int, timer: Timer, seconds: float) -> Steps[SocketA
     with suppress(ValueError):
         family = socket.AF_INET if ipaddress.ip_address(host).version == 4 else socket.AF_INET6
         return [(family, (host, port))]
-    if cached := _cache.get((host, port)):
-        until = time.monotonic() + min(_LOOKUP_WAIT_SECONDS, seconds)
+    cached = _cache.get((host, port))
+    if cached or not timer.may_block:
+        until = time.monotonic() + (min(_LOOKUP_WAIT_SECONDS, seconds) if cached else seconds)
         lookup = _refresh(host, port)
+        if not lookup and not cached:
+            lookup = _refreshing.get((os.getpid(), host, port))
         # Poll, because a `Signal` cannot wake an event loop from another thread.
         while lookup and lookup.is_alive() and time.monotonic() < until:
             yield from timer.wait(Pause(_POLL_INTERVAL))
-        return list(_cache.get((host, port), cached))
+        if targets := _cache.get((host, port), cached):
+            return list(targets)
+        raise OSError(f"DNS cannot resolve {host}")
     found = yield from timer.wait(Resolve(seconds, host, port))
     if isinstance(found, OSError):
         raise OSError(f"DNS cannot resolve {host} ({str(found) or 'timed out'})") from found

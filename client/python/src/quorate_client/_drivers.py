@@ -74,12 +74,13 @@ def _block(step: Step) -> object:
 def _poll(step: Poll) -> None:
     if hasattr(select, "poll"):
         poller = select.poll()
-        poller.register(step.descriptor, select.POLLOUT if step.for_writing else select.POLLIN)
+        for it in step.sockets():
+            poller.register(it.descriptor, select.POLLOUT if it.for_writing else select.POLLIN)
         poller.poll(min(step.seconds, 3600) * 1000)
-    elif step.for_writing:
-        select.select([], [step.descriptor], [step.descriptor], step.seconds)
     else:
-        select.select([step.descriptor], [], [], step.seconds)
+        readers = [it.descriptor for it in step.sockets() if not it.for_writing]
+        writers = [it.descriptor for it in step.sockets() if it.for_writing]
+        select.select(readers, writers, writers, step.seconds)
 
 
 def _pause(seconds: float, signal: Signal) -> None:
@@ -110,18 +111,20 @@ async def _suspend(step: Step) -> object:
 
 
 async def _poll_async(loop: asyncio.AbstractEventLoop, step: Poll) -> None:
-    watch = loop.add_writer if step.for_writing else loop.add_reader
-    unwatch = loop.remove_writer if step.for_writing else loop.remove_reader
     ready = Signal()
     pid = os.getpid()
     try:
         try:
-            watch(step.descriptor, ready.set)
+            for it in step.sockets():
+                watch = loop.add_writer if it.for_writing else loop.add_reader
+                watch(it.descriptor, ready.set)
             await _pause_async(loop, step.seconds, ready)
         finally:
             # A forked child shares the kernel's watch list, and must not unregister its parent's socket.
             if os.getpid() == pid:
-                unwatch(step.descriptor)
+                for it in step.sockets():
+                    unwatch = loop.remove_writer if it.for_writing else loop.remove_reader
+                    unwatch(it.descriptor)
     except NotImplementedError:
         await asyncio.sleep(_POLL_INTERVAL)
 

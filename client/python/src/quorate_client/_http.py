@@ -56,7 +56,10 @@ class Reply(NamedTuple):
 
 
 class Deadline:
-    """The part of a call's time that one attempt may use."""
+    """The part of a call's time that one attempt may use, and the attempt's progress."""
+
+    request_bytes = 0
+    response_bytes = 0
 
     def __init__(self, timer: Timer, seconds: float) -> None:
         self.timer = timer
@@ -191,6 +194,7 @@ class Connection:
             data = yield from (self._decrypt(self._tls, deadline) if self._tls else self._receive(deadline))
             if not data:
                 break
+            deadline.response_bytes += len(data)
             try:
                 parser.feed_data(data)
             except (httptools.HttpParserError, httptools.HttpParserUpgrade) as error:

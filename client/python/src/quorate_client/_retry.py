@@ -20,9 +20,11 @@ from ._errors import (
     with_code,
 )
 from ._http import Deadline
+from ._latency import RequestKind
 from ._pool import TrafficClass
 from ._responses import parse_rejection
 from ._steps import Pause, Steps, Timer, backoff
+from ._watchdog import Watchdog
 
 T = TypeVar("T")
 
@@ -58,11 +60,11 @@ class RetryLoop:
         self._limited_failures = 0
         self._seconds_for_probes = timer.timeout / 3
 
-    def run(self, attempt: Callable[[Node, Deadline], Steps[T]]) -> Steps[T]:
+    def run(self, attempt: Callable[[Node, Deadline], Steps[T]], kind: RequestKind | None = None) -> Steps[T]:
         """Waits for admission, then repeats `attempt` until it succeeds, fails permanently or times out."""
-        return self._cluster.queue(self._traffic).run(self._timer, self._repeat(attempt))
+        return self._cluster.queue(self._traffic).run(self._timer, self._repeat(attempt, kind))
 
-    def _repeat(self, attempt: Callable[[Node, Deadline], Steps[T]]) -> Steps[T]:
+    def _repeat(self, attempt: Callable[[Node, Deadline], Steps[T]], kind: RequestKind | None) -> Steps[T]:
         cluster = self._cluster
         pauses = backoff()
         if self._timer.remaining() <= 0:
@@ -85,8 +87,10 @@ class RetryLoop:
                     advice = "Give the addresses of one site, or choose one with `site`"
                     raise not_applied(InvalidArgument, cluster.mixed_sites_error, advice)
                 failed_at = node.failed_at
-                result = yield from attempt(node, self._attempt_deadline())
-                if node.failed_at == failed_at:
+                deadline = self._attempt_deadline()
+                watchdog = Watchdog(cluster, node, deadline, attempt, kind)
+                result = yield from (attempt(node, deadline) if self._traffic == "wait" else watchdog.run())
+                if node.failed_at == failed_at and not watchdog.has_hedge_won:
                     node.avoided_until = -math.inf
                 cluster.budget.deposit()
                 return result
@@ -177,7 +181,8 @@ class RetryLoop:
         if self._cluster.discovered_at > needed_at:
             return True
         began = time.monotonic()
-        yield from self._fetch_nodes(node, self._attempt_deadline())
+        yield from Watchdog(self._cluster, node, self._attempt_deadline(), self._fetch_nodes, None).run()
+        self._cluster.latencies.record(RequestKind(is_read=True, path="/v1/nodes"), time.monotonic() - began)
         if self._needs_time() and time.monotonic() - began > 1 and not self._cluster.ids.is_fresh():
             # A blocked event loop may have delayed the response, making its cluster time stale.
             yield from self._fetch_nodes(node, self._attempt_deadline())

@@ -39,6 +39,11 @@ class Poll:
     seconds: float
     descriptor: int
     for_writing: bool
+    other: "Poll | None" = None
+    """A second socket, which also ends the wait."""
+
+    def sockets(self) -> tuple["Poll", ...]:
+        return (self, self.other) if self.other else (self,)
 
 
 @dataclass(slots=True)
@@ -68,6 +73,9 @@ class Timer:
     If a wait overruns, the excess is not counted, and callers wait at most a quarter of the timeout at a
     time. A blocked event loop therefore does not make a call to a healthy node time out.
     """
+
+    may_block = True
+    """False on the side of a `race`, where a blocking DNS lookup would delay the main operation."""
 
     def __init__(self, timeout: float, *, is_strict: bool) -> None:
         self.timeout = timeout
@@ -99,6 +107,36 @@ class Timer:
         if late > 0:
             self._deadline += late
         return result
+
+
+def race(main: Steps[T], side: Steps[T]) -> Steps[T]:
+    """Runs `side` while `main` waits for a socket, and returns the first result.
+
+    A `TimeoutError` from `side` is raised inside `main`, which knows whether its request may have been sent.
+    """
+    try:
+        step = next(main)
+        beside: Step | None = next(side)
+        due = time.monotonic() + (beside.seconds if beside else 0)
+        while True:
+            if beside and isinstance(step, Poll):
+                step.seconds = max(min(step.seconds, due - time.monotonic()), 0)
+                step.other = beside if isinstance(beside, Poll) else None
+            # Resume `main` first, so that a response that has already arrived is never overdue.
+            step = main.send((yield step))
+            if beside and isinstance(step, Poll) and (isinstance(beside, Poll) or time.monotonic() >= due):
+                try:
+                    beside = next(side)
+                    due = time.monotonic() + beside.seconds
+                except TimeoutError as error:
+                    beside = None
+                    step = main.throw(error)
+    except StopIteration as end:
+        value: T = end.value
+        return value
+    finally:
+        main.close()
+        side.close()
 
 
 def backoff() -> Iterator[float]:
