@@ -26,6 +26,7 @@ TrafficClass = Literal["plain", "wait", "lock", "discovery"]
 
 # Connections idle for this many seconds are not reused: a proxy or firewall may be about to drop them.
 _IDLE_MAX = 30
+_LARGE_REQUEST_BYTES = 64 << 10
 
 
 class ProcessLocal(Generic[T]):
@@ -172,6 +173,9 @@ class ConnectionPool:
             if wait:
                 deadline = Deadline(deadline.timer, deadline.remaining() + wait)
             reply = yield from connection.exchange(request, deadline)
+            if reply.status >= 400 and len(request) > _LARGE_REQUEST_BYTES:
+                # A peer that rejects a body without reading it closes the connection a moment later.
+                connection.is_reusable = False
             idle = self._idle[address]
             if connection.is_reusable and len(idle) < self._idle_max and close_count == self._close_count:
                 connection.idle_since = time.monotonic()
