@@ -256,7 +256,7 @@ impl Heartbeats {
             self.schedule_clock_sample(gossip);
         }
         let id = self.heartbeat_id_at(now);
-        let mut has_lost_neighbour = false;
+        let (mut has_lost_peer, mut has_lost_neighbour) = (false, false);
         for (&node, peer) in &mut self.peers {
             let is_watched = is_round && peer.begin_heartbeat_interval(out, node, gossip, is_large);
             let is_due = is_round && std::mem::take(&mut peer.is_due);
@@ -264,6 +264,7 @@ impl Heartbeats {
                 let was_reachable = !peer.is_unreachable();
                 peer.count_sent_heartbeat(out, node);
                 let is_lost = was_reachable && peer.is_unreachable();
+                has_lost_peer |= is_lost;
                 has_lost_neighbour |= is_lost && gossip.is_neighbour(node);
                 if is_lost && is_large {
                     peer.rounds_left = ROUNDS_WHILE_UNREACHABLE;
@@ -278,6 +279,9 @@ impl Heartbeats {
                 TrafficClass::Gossip,
                 Message::Heartbeat { id, addresses },
             );
+        }
+        if has_lost_peer {
+            out.emit_internal_event(InternalEvent::PeersLost);
         }
         if has_lost_neighbour {
             self.on_neighbour_lost(gossip, is_large);

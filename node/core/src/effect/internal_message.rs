@@ -96,6 +96,8 @@ pub(crate) enum InternalEvent {
     HandoffEnded(OpHandle, HandoffResult),
     /// A peer that was unreachable is responding again.
     PeerReachable(NodeId),
+    /// At least one peer has stopped responding to heartbeats.
+    PeersLost,
     /// The members have rejected this node's data directory as outdated. Its completed transfers no
     /// longer count.
     DirectoryRejected,

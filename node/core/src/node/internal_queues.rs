@@ -214,6 +214,12 @@ impl Components {
                 self.anti_entropy.on_peer_up(&mut shared.cx(), node);
                 self.hints.on_peer_up(&mut shared.cx(), node);
             }
+            InternalEvent::PeersLost => {
+                let cx = &mut shared.cx();
+                operations.visit_all(cx, put::WriteOp::fail_if_quorum_lost);
+                operations.visit_all(cx, strong::propose::ProposeOp::fail_if_quorum_lost);
+                operations.visit_all(cx, put::forward::ForwardOp::fail_if_coordinators_lost);
+            }
             InternalEvent::UnreadableConfig(reason) => {
                 self.store_failed = true;
                 shared.out.emit_event(Event::UnreadableConfig { reason });

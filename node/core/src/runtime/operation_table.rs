@@ -320,6 +320,21 @@ impl Operations {
         entries.map(|(_, handle)| *handle).collect()
     }
 
+    /// Calls `visit` on every running operation of type `O`.
+    pub(crate) fn visit_all<O: Operation>(
+        &mut self,
+        cx: &mut Cx<'_>,
+        visit: fn(&mut O, &mut Cx<'_>) -> Flow,
+    ) {
+        self.register_spawned(cx);
+        for handle in self.handles_of_type::<O>() {
+            if let Some(operation) = self.get::<O>(handle) {
+                let flow = visit(operation, cx);
+                self.reschedule_or_remove(handle, flow);
+            }
+        }
+    }
+
     /// Returns this node's Paxos proposer for a strong key.
     pub(crate) fn strong_key_proposer(&self, key: &RecordKey) -> Option<OpHandle> {
         self.proposers.get(key).copied()

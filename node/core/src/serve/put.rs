@@ -30,7 +30,7 @@ use quorate_wire::{ErrorBody, Response};
 
 use self::{
     apply_locally::LocalApplyPhase,
-    coordinator_state::{NextStep, PreReadResult},
+    coordinator_state::{NextStep, PreReadResult, check_quorum_possible},
     forward::ForwardOp,
     pre_read_phase::PreReadOrLeaseWait,
     replicate::{RecordSender, ReplicationPhase},
@@ -240,6 +240,36 @@ impl WriteOp {
             }
         };
         self.run_next_step(cx, next)
+    }
+
+    /// Ends the write if too few nodes remain reachable, so that its client can try another node.
+    pub(crate) fn fail_if_quorum_lost(&mut self, cx: &mut Cx<'_>) -> Flow {
+        let Coordinator {
+            origin,
+            write,
+            quorum,
+            ..
+        } = &self.coordinator;
+        let may_count = |node| {
+            cx.cluster.can_reach(node)
+                || match &self.phase {
+                    WritePhase::Replicating(sent, _) => {
+                        sent.acks().has_replica_ack(node) || sent.acks().has_hint_for_owner(node)
+                    }
+                    WritePhase::Preparing(_) | WritePhase::Applying(_) => false,
+                }
+        };
+        let Err(error) = check_quorum_possible(cx, write, quorum, may_count) else {
+            return self.wait_for_next_timeout();
+        };
+        if self.try_cancel(cx) {
+            return cx.fail_with(*origin, error);
+        }
+        // A forwarding node tries other coordinators by itself, and an unknown outcome would stop it.
+        if matches!(origin, Origin::Peer { node, .. } if *node != cx.cluster.me) {
+            return self.wait_for_next_timeout();
+        }
+        self.fail_at_deadline(cx)
     }
 
     fn fail_at_deadline(&self, cx: &mut Cx<'_>) -> Flow {

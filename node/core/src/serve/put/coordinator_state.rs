@@ -157,7 +157,16 @@ fn check_quorum_reachable(
     write: &EventualWrite,
     quorum: &Quorum,
 ) -> Result<(), ErrorBody> {
-    let reaches = |node| cx.cluster.can_reach(node);
+    check_quorum_possible(cx, write, quorum, |node| cx.cluster.can_reach(node))
+}
+
+/// Fails if the replicas for which `reaches` holds and the reachable fallbacks cannot make up the quorum.
+pub(super) fn check_quorum_possible(
+    cx: &Cx<'_>,
+    write: &EventualWrite,
+    quorum: &Quorum,
+    reaches: impl Fn(NodeId) -> bool + Copy,
+) -> Result<(), ErrorBody> {
     // Finding the fallbacks walks along the ring, so do it only if the owners are too few.
     let voters: Nodes = quorum.voters().collect();
     let mut fallbacks: LiteMap<&str, Vec<NodeId>> = LiteMap::new();

@@ -472,7 +472,7 @@ impl ForwardOp {
             }
             if !self.attempts.is_empty() {
                 // Another node may have applied the write, and may still respond.
-                return self.wait_for_next_timeout();
+                return self.fail_if_coordinators_lost(cx);
             }
         }
         if self.coordinators.is_strong
@@ -524,6 +524,18 @@ impl ForwardOp {
             self.retry_at = self.deadline;
         }
         self.wait_for_next_timeout()
+    }
+
+    /// Ends the write if every node that may have applied it is unreachable, and no other can be asked.
+    pub(crate) fn fail_if_coordinators_lost(&mut self, cx: &mut Cx<'_>) -> Flow {
+        let may_respond = |(_, node): &(RpcId, NodeId)| cx.cluster.can_reach(*node);
+        if self.attempts.is_empty()
+            || self.attempts.iter().any(may_respond)
+            || self.choose_coordinator(cx).is_some()
+        {
+            return self.wait_for_next_timeout();
+        }
+        cx.fail_with(self.origin, self.timeout_error(cx))
     }
 
     fn timeout_error(&self, cx: &Cx<'_>) -> ErrorBody {

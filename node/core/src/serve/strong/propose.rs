@@ -659,8 +659,21 @@ impl ProposeOp {
                 return self.start_backoff(cx);
             }
             self.votes.resend(cx);
+            return self.fail_if_quorum_lost(cx);
         }
         self.wait_for_next_timeout()
+    }
+
+    /// Fails all writes if too few owners remain reachable, so that their clients can try another node.
+    pub(crate) fn fail_if_quorum_lost(&mut self, cx: &mut Cx<'_>) -> Flow {
+        let granted = self.owners_with_vote(Vote::Granted);
+        let may_vote = |node| cx.cluster.can_reach(node) || granted.contains(&node);
+        // The local replica may be storing the writes. The next resend repeats this check.
+        if matches!(self.phase, ProposalPhase::Applying { .. }) || self.quorum.is_met(may_vote) {
+            return self.wait_for_next_timeout();
+        }
+        self.requeue_proposed_writes();
+        self.fail_over_to_other_owner(cx, "a majority of the replicas is unreachable")
     }
 
     /// Starts over, because a ring change may have ended the Paxos round, or GC has outdated its state.

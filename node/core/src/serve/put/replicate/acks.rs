@@ -51,7 +51,7 @@ impl Acks {
         matches!(self.0.get(&node), Some(Ack::Hint { .. }))
     }
 
-    pub(super) fn has_hint_for_owner(&self, owner: NodeId) -> bool {
+    pub(crate) fn has_hint_for_owner(&self, owner: NodeId) -> bool {
         self.0.values().any(|ack| *ack == Ack::Hint { owner })
     }
 
