@@ -5,7 +5,8 @@
 //! abandoned, the reader sends the newest state to the owners that lack it, and they accept it. If one of
 //! them has promised a higher round, or the value has expired, an owner proposes the state again.
 //!
-//! The read is hedged like a plain one, with the same estimates of latency and the same budget.
+//! The read is hedged like a plain one, with the same estimates of latency and the same budget. At its
+//! second timeout, it asks all other owners even if the budget is empty.
 
 use std::sync::Arc;
 
@@ -150,7 +151,12 @@ impl StrongReadOp {
         first.extend_from_slice(&self.notifiers);
         self.is_before_hedge = true;
         let peers = first.iter().filter(|node| **node != cx.cluster.me);
-        let latencies = peers.map(|node| cx.latencies.tail_latency(*node, cx.limits));
+        // Every slow read raises the tail estimate, so a failed owner would soon be awaited for seconds.
+        let latencies = peers.map(|node| {
+            cx.latencies
+                .tail_latency(*node, cx.limits)
+                .min(cx.rpc_timeout(*node))
+        });
         let pause = latencies.max().unwrap_or(cx.limits.replica_timeout_min);
         let timer = ResendTimer::new(pause).with_min_pause(cx.limits.replica_timeout_min);
         self.states.start_resend_timer(cx, timer);
