@@ -48,6 +48,7 @@ pub(crate) mod majority_quorum_cache;
 pub(crate) mod members;
 mod node_admission;
 pub(crate) mod node_options;
+pub(crate) mod peer_health;
 pub(crate) mod peer_latency;
 pub mod pending_members;
 mod strong_version_floors;

@@ -41,7 +41,7 @@ use crate::{
     message::{ClientProtocol, Message, Principal, TraceParent, maintenance::ScrubProgress},
     node::components::Components,
     runtime::context::SharedState,
-    storage::{Completion, lost_range::Gap},
+    storage::{Command, Completion, lost_range::Gap},
 };
 
 pub use crate::{
@@ -169,6 +169,10 @@ impl Node {
         if !matches!(message, Message::Gossip(_) | Message::Heartbeat { .. }) {
             cluster.gossip.mark_alive(now.mono, from);
         }
+        self.shared
+            .latencies
+            .health
+            .on_received(from, &message, now.mono);
         self.components.receive(&mut self.shared, from, message);
         self.components.drain_queues(&mut self.shared);
     }
@@ -178,6 +182,10 @@ impl Node {
         self.shared.cluster.now = now;
         if self.components.store_failed {
             return;
+        }
+        if matches!(completion, Completion::Written { .. }) {
+            let me = self.shared.cluster.me;
+            self.shared.latencies.health.on_local_write_finished(me);
         }
         self.components
             .handle_completion(&mut self.shared, completion);
@@ -207,8 +215,21 @@ impl Node {
             // After a failure of the store, only events leave the node.
             let is_muted = self.components.store_failed && !matches!(output, NodeOutput::Event(_));
             if !is_muted && !self.shared.cluster.targets_unadmitted_node(&output) {
+                self.time_request(&output);
                 return Some(output);
             }
+        }
+    }
+
+    fn time_request(&mut self, output: &NodeOutput) {
+        let (cluster, health) = (&self.shared.cluster, &mut self.shared.latencies.health);
+        // A distant site always lags behind this one.
+        if let NodeOutput::Send { to, message, .. } = output
+            && !cluster.is_in_remote_site(*to)
+        {
+            health.on_sent(*to, message, cluster.now.mono);
+        } else if let NodeOutput::Store(Command::Write { .. }) = output {
+            health.on_local_write_started(cluster.me, cluster.now.mono);
         }
     }
 

@@ -2,7 +2,7 @@
 //!
 //! Each replica's timeout is computed as in TCP (RFC 6298: smoothed round-trip time and deviation). After the
 //! timeout, another replica is tried. Slow peers are tried last and may get no requests at all, so they are
-//! probed in the background to detect when they recover. Failure detection is left to gossip.
+//! probed in the background to detect when they recover. `peer_health` decides which peers to avoid.
 //!
 //! Each peer's *tail latency* (98th percentile) is estimated too. The estimate rises sharply after a slower
 //! read and falls slightly after a faster one, so it converges to the percentile (Robbins and Monro, 1951).
@@ -15,7 +15,11 @@ use litemap::LiteMap;
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 
-use crate::{cluster::hedged_read_budget::HedgeBudget, message::RpcId, model::limits::Limits};
+use crate::{
+    cluster::{hedged_read_budget::HedgeBudget, peer_health::PeerHealth},
+    message::RpcId,
+    model::limits::Limits,
+};
 
 /// Assumed latency of a peer that has not responded yet.
 const INITIAL_LATENCY: Duration = Duration::from_millis(50);
@@ -52,6 +56,7 @@ pub(crate) struct PeerLatencies {
     probes: LiteMap<NodeId, PendingLatencyProbe>,
     /// How many reads may be hedged.
     pub(crate) hedging: HedgeBudget,
+    pub(crate) health: PeerHealth,
 }
 
 impl PeerLatencies {

@@ -481,6 +481,31 @@ impl Cx<'_> {
         is_current
     }
 
+    /// True if new requests should prefer other nodes, because this one is draining, unresponsive or slow.
+    pub(crate) fn should_avoid(&self, node: NodeId) -> bool {
+        self.is_draining_or_suspect(node) || self.latencies.health.is_lagging(node, self.now.mono)
+    }
+
+    /// True if even a node in another site is preferable.
+    fn is_draining_or_suspect(&self, node: NodeId) -> bool {
+        self.is_node_draining(node)
+            || self.cluster.gossip.member_state(node) == Some(MemberState::Suspect)
+    }
+
+    fn is_node_draining(&self, node: NodeId) -> bool {
+        self.cluster.draining.contains(&node)
+            || (node == self.cluster.me && self.cluster.is_draining())
+    }
+
+    /// Returns the peer that is proposing writes to a hot strong key right now, unless it is draining.
+    pub(crate) fn active_proposer(&self, key: &RecordKey) -> Option<NodeId> {
+        let proposer = self
+            .latencies
+            .health
+            .active_proposer(key.token, self.now.mono);
+        proposer.filter(|node| !self.is_node_draining(*node))
+    }
+
     /// Returns the reachable replicas in order of preference: this node first, slow nodes last.
     pub(crate) fn reachable_by_latency(&self, replicas: &[NodeId]) -> Nodes {
         let mut order: Nodes = replicas
@@ -490,13 +515,11 @@ impl Cx<'_> {
             .collect();
         order.sort_by_key(|node| {
             let own = *node != self.cluster.me;
-            let suspect = self.cluster.gossip.member_state(*node) == Some(MemberState::Suspect);
-            let draining = self.cluster.draining.contains(node);
             (
                 own,
-                suspect,
-                draining,
+                self.is_draining_or_suspect(*node),
                 self.cluster.is_in_remote_site(*node),
+                self.should_avoid(*node),
                 self.latencies.expected_latency(*node),
             )
         });

@@ -272,6 +272,9 @@ impl ForwardOp {
         let mut order = cx.reachable_by_latency(replicas);
         if self.coordinators.is_strong {
             order.sort_by_key(|node| self.paxos_proposer_preference(cx, *node));
+            // Other nodes evidently still use an active proposer, and a second one would compete with it.
+            let active = cx.active_proposer(&self.coordinators.record_key);
+            order.sort_by_key(|node| cx.should_avoid(*node) && active != Some(*node));
             // Above all, prefer the site with a majority of the owners: it needs no cross-site round trip.
             if let Some(home) = cx.cluster.site_with_owner_majority(replicas) {
                 order.sort_by_key(|node| cx.cluster.site_of(*node) != home);
@@ -604,7 +607,8 @@ impl Operation for ForwardOp {
             return OperationFlags::cancellable_by(self.origin);
         }
         OperationFlags {
-            is_forwarded: self.coordinators.fallbacks == FallbackCoordinatorPolicy::ThisNode,
+            is_forwarded: self.coordinators.fallbacks == FallbackCoordinatorPolicy::ThisNode
+                || (self.coordinators.is_strong && matches!(self.origin, Origin::Peer { .. })),
             ..OperationFlags::default()
         }
     }

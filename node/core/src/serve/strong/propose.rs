@@ -313,9 +313,13 @@ impl ProposeOp {
         let me = cx.cluster.me;
         let granted = self.owners_with_vote(Vote::Granted);
         let rejected = self.owners_with_vote(Vote::Rejected);
-        // After a rejection, do not wait for unreachable owners. A higher round is more likely to succeed.
+        // After a rejection, do not wait for unhealthy owners. A higher round is more likely to succeed.
         let is_lost = |node| {
-            !rejected.is_empty() && (rejected.contains(&node) || !cx.cluster.can_reach(node))
+            let is_unhealthy = || {
+                !cx.cluster.can_reach(node)
+                    || (node != me && !granted.contains(&node) && cx.should_avoid(node))
+            };
+            !rejected.is_empty() && (rejected.contains(&node) || is_unhealthy())
         };
         match &mut self.phase {
             ProposalPhase::Preparing { round, newest } => {

@@ -10,6 +10,7 @@
 use std::time::Duration;
 
 use quorate_gossip::Instant;
+use quorate_ring::NodeId;
 use quorate_wire::{ErrorBody, ErrorCode, Limit, Response, UpdateKind};
 
 use super::{
@@ -78,7 +79,9 @@ pub(crate) fn write(
     }
     // If this node reaches too few owners, the error makes a forwarding node ask another owner.
     check_quorum_reachable(cx, &write.record_key)?;
-    if let Origin::Peer { .. } = origin {
+    if let Origin::Peer { node, .. } = origin
+        && (original.request.retry || !has_skipped_active_proposer(cx, node, &write.record_key))
+    {
         return propose(cx, operations, origin, write, deadline);
     }
     let handle = cx.out.new_op_handle();
@@ -94,6 +97,18 @@ pub(crate) fn write(
         cx.reply(attempt, Response::Error(error));
     }
     Ok(())
+}
+
+/// True if `sender` has avoided an owner that is busy proposing other nodes' writes to the key. Only owners
+/// can see that, so this node forwards the write once more. An owner's write is never forwarded again.
+fn has_skipped_active_proposer(cx: &Cx<'_>, sender: NodeId, key: &RecordKey) -> bool {
+    cx.active_proposer(key).is_some_and(|active| {
+        let owners = cx.cluster.owners(key);
+        let mut preferred = owners.iter().take_while(|node| **node != cx.cluster.me);
+        !owners.contains(&sender)
+            && !cx.cluster.is_in_remote_site(active)
+            && preferred.any(|node| *node == active)
+    })
 }
 
 /// Hands a write to this node's proposer for its key, and starts that proposer if none is running.

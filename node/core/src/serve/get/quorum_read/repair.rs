@@ -107,7 +107,15 @@ impl ReadOp {
         }
         let record = Record::from_version_set(merged.clone());
         let bytes = format::encode(&self.record_key, &record);
-        let rpc_timeout = stale.iter().map(|node| cx.rpc_timeout(*node)).max();
+        // A replica is often stale because its disk is slow. Another one may already have the record.
+        let wait_for = |node: &NodeId| {
+            if cx.should_avoid(*node) && self.fastest_uncalled_replica(cx).is_some() {
+                cx.limits.replica_timeout_min
+            } else {
+                cx.rpc_timeout(*node)
+            }
+        };
+        let rpc_timeout = stale.iter().map(wait_for).max();
         let rpc_timeout = rpc_timeout.unwrap_or(cx.limits.replica_timeout_max);
         let is_enough = self
             .repair_quorum

@@ -1,0 +1,209 @@
+//! Decides which nodes new requests avoid. Avoidance only changes the order in which nodes are asked.
+//!
+//! For each node and kind of work, one request at a time is timed. A node is avoided when another node
+//! completes a request of the same kind that was sent much later. Because this compares nodes with each
+//! other, no peer is blamed when all are slow, or when this node is paused or isolated. The kinds are
+//! separate because a node with a slow disk still responds to reads and heartbeats.
+//!
+//! An avoided node still receives replicated writes and latency probes. It is used again once it has kept up
+//! with these for [`AVOID_FOR`].
+
+use std::time::Duration;
+
+use litemap::LiteMap;
+use quorate_gossip::Instant;
+use quorate_ring::NodeId;
+use quorate_wire::Response;
+
+use crate::{
+    message::{
+        Message, ReplicaKeyState, WriteAck,
+        ring_change::RingMessage,
+        strong_paxos::{StrongRequest, StrongVote},
+    },
+    replica::OpHandle,
+};
+
+/// A node may fall behind the others by this many usual response times, and at least by `LAG_MIN`.
+const LAG_RESPONSE_TIMES: u32 = 4;
+const LAG_MIN: Duration = Duration::from_millis(30);
+/// Long enough to span the gaps between repeated stalls, and for heartbeats to detect a dead node.
+const AVOID_FOR: Duration = Duration::from_secs(3);
+/// The extra lag allowed for each whole 256 KiB of a record, which also delays the requests behind it.
+const LAG_PER_256_KIB: Duration = Duration::from_millis(25);
+/// A Paxos proposer counts as active on a key for this long after its last proposal.
+const PROPOSER_ACTIVE_FOR: Duration = Duration::from_millis(50);
+/// How many keys' proposers are remembered. A hot key regains its slot with its next proposal.
+const PROPOSER_SLOTS: u64 = 64;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Work {
+    Read,
+    Write,
+    Forward,
+}
+
+/// The health of the nodes in this site, including this node's own disk.
+#[derive(Debug, Default)]
+pub(crate) struct PeerHealth {
+    /// The operation and send time of each request that is being timed.
+    timed: LiteMap<(Work, NodeId), (OpHandle, Instant)>,
+    /// The smoothed response time of all peers, for each kind of work.
+    usual: [Duration; 3],
+    /// When each node was last found to lag.
+    lagged_at: LiteMap<NodeId, Instant>,
+    /// When a large record was last transferred, and the extra lag that it explains.
+    large_transfer: Option<(Instant, Duration)>,
+    /// The token, sender and arrival time of recent Paxos proposals, by slot.
+    proposals: LiteMap<u64, (u64, NodeId, Instant)>,
+}
+
+impl PeerHealth {
+    /// True if the node has recently been unresponsive, or much slower than others.
+    pub(crate) fn is_lagging(&self, node: NodeId, now: Instant) -> bool {
+        self.lagged_at
+            .get(&node)
+            .is_some_and(|at| now < *at + AVOID_FOR)
+    }
+
+    /// Returns the peer that has just proposed a state for the strong key with this token.
+    pub(crate) fn active_proposer(&self, token: u64, now: Instant) -> Option<NodeId> {
+        let &(proposed, node, at) = self.proposals.get(&(token % PROPOSER_SLOTS))?;
+        (proposed == token && now < at + PROPOSER_ACTIVE_FOR).then_some(node)
+    }
+
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "other requests may take arbitrarily long"
+    )]
+    pub(crate) fn on_sent(&mut self, to: NodeId, message: &Message, now: Instant) {
+        self.allow_for_size(message, now);
+        let (work, id) = match message {
+            Message::Fetch { id, .. } => (Work::Read, *id),
+            Message::Replicate { id, .. } | Message::Strong { id, .. } => (Work::Write, *id),
+            Message::Forward(request) => (Work::Forward, request.id),
+            _ => return,
+        };
+        self.timed
+            .entry((work, to))
+            .or_insert((OpHandle::from_rpc_id(id), now));
+    }
+
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "other messages complete no timed request"
+    )]
+    pub(crate) fn on_received(&mut self, from: NodeId, message: &Message, now: Instant) {
+        // The size of a response is known only now, and may explain why it was late.
+        if let Some(extra) = self.allow_for_size(message, now) {
+            self.lagged_at
+                .retain(|node, at| *node != from || *at + extra < now);
+        }
+        let (work, id, is_success) = match message {
+            Message::Fetched { id, .. } => (Work::Read, id, true),
+            Message::Replicated { id, verdict } => (
+                Work::Write,
+                id,
+                matches!(verdict, WriteAck::Durable | WriteAck::Stored),
+            ),
+            Message::StrongVoted { id, vote } => (
+                Work::Write,
+                id,
+                !matches!(vote, StrongVote::Rejected { .. }),
+            ),
+            Message::BaseMissing { id, .. } => (Work::Write, id, false),
+            Message::Forwarded { id, response } => {
+                (Work::Forward, id, !matches!(response, Response::Error(_)))
+            }
+            Message::Ring {
+                message: RingMessage::StaleEpoch(_),
+                ..
+            } => return self.timed.retain(|(_, node), _| *node != from),
+            Message::Strong {
+                request: StrongRequest::Accept { key, .. },
+                ..
+            } => {
+                self.proposals
+                    .insert(key.token % PROPOSER_SLOTS, (key.token, from, now));
+                return;
+            }
+            _ => return,
+        };
+        // A response to a later operation counts too, so that one lost message or contended key is harmless.
+        if let Some(&(timed, sent)) = self.timed.get(&(work, from))
+            && timed <= OpHandle::from_rpc_id(*id)
+        {
+            self.timed.remove(&(work, from));
+            // A rejection does not show how long the work takes.
+            if is_success {
+                self.find_lagging_nodes(work, sent, now);
+            }
+        }
+    }
+
+    /// Times a write to the disk of this node, `me`, for comparison with the writes of its peers.
+    pub(crate) fn on_local_write_started(&mut self, me: NodeId, now: Instant) {
+        self.timed
+            .entry((Work::Write, me))
+            .or_insert((OpHandle(0), now));
+    }
+
+    pub(crate) fn on_local_write_finished(&mut self, me: NodeId) {
+        self.timed.remove(&(Work::Write, me));
+    }
+
+    /// Marks the nodes that still owe a much older response than the one just received, requested at `sent`.
+    fn find_lagging_nodes(&mut self, work: Work, sent: Instant, now: Instant) {
+        let took = now.since(sent);
+        let usual = &mut self.usual[work as usize];
+        *usual = (*usual * 7 + took) / 8;
+        let lag_max = (took.max(*usual) * LAG_RESPONSE_TIMES).max(LAG_MIN) + self.lag_for_size(now);
+        self.timed.retain(|&(kind, node), &(_, since)| {
+            let is_lagging = kind == work && since + lag_max < sent;
+            if is_lagging {
+                self.lagged_at.insert(node, now);
+            }
+            !is_lagging
+        });
+    }
+
+    fn lag_for_size(&self, now: Instant) -> Duration {
+        let recent = self
+            .large_transfer
+            .filter(|(at, extra)| now < *at + *extra * 2);
+        recent.map_or(Duration::ZERO, |(_, extra)| extra)
+    }
+
+    /// If the message has a large record, allows extra lag for a while, and returns that lag.
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "only the records of client requests count"
+    )]
+    fn allow_for_size(&mut self, message: &Message, now: Instant) -> Option<Duration> {
+        let bytes = match message {
+            Message::Replicate { record, .. }
+            | Message::Strong {
+                request: StrongRequest::Accept { record, .. },
+                ..
+            }
+            | Message::StrongVoted {
+                vote: StrongVote::Promised { record, .. },
+                ..
+            } => record,
+            Message::Forward(request) => request.write.value.as_ref()?,
+            Message::Fetched { reply, .. } => match &reply.state {
+                ReplicaKeyState::Present(record) => record,
+                _ => return None,
+            },
+            _ => return None,
+        };
+        let units = u32::try_from(bytes.len() >> 18)
+            .ok()
+            .filter(|units| *units > 0)?;
+        let extra = LAG_PER_256_KIB * units;
+        if self.lag_for_size(now) <= extra {
+            self.large_transfer = Some((now, extra));
+        }
+        Some(extra)
+    }
+}
