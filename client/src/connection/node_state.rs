@@ -31,6 +31,12 @@ const OVERDUE_DIAL_WAIT: Duration = Duration::from_millis(100);
 /// How long the client avoids a draining node after that node has rejected a request.
 const AVOID_DRAINING_FOR: Duration = Duration::from_secs(2);
 
+/// A node has stalled if it is still unresponsive this long after the client noticed. The second check gives
+/// a client that was itself blocked the time to read its responses.
+const STALL_CONFIRMED_AFTER: Duration = Duration::from_millis(100);
+/// How long the client avoids a node after a stall, because stalls tend to repeat.
+const AVOID_STALLED_FOR: Duration = Duration::from_secs(3);
+
 /// How often the client reads a connection's round-trip time. Reading it takes the connection's lock.
 const RTT_SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -100,9 +106,31 @@ struct NodeStats {
     waiting_since: Option<Instant>,
     /// Until this time the client avoids the node, because the node is draining.
     draining_until: Option<Instant>,
+    /// When the client noticed that the node is unresponsive, if it has not responded since.
+    suspected_at: Option<Instant>,
+    /// When the node's last stall was confirmed.
+    stalled_at: Option<Instant>,
 }
 
 impl NodeStats {
+    /// Checks for a stall. True if the node is unresponsive, or has stalled recently.
+    fn should_avoid(&mut self, now: Instant) -> bool {
+        if self
+            .stalled_at
+            .is_some_and(|at| now < at + AVOID_STALLED_FOR)
+        {
+            return true;
+        }
+        if !self.is_unresponsive(now) {
+            self.suspected_at = None;
+            return false;
+        }
+        if *self.suspected_at.get_or_insert(now) + STALL_CONFIRMED_AFTER <= now {
+            self.stalled_at = Some(now);
+        }
+        true
+    }
+
     /// True if the node has outstanding requests, and has not responded for much longer than usual.
     fn is_unresponsive(&self, now: Instant) -> bool {
         let waited = self
@@ -242,7 +270,7 @@ impl NodeLink {
             unsent: unsent.unwrap_or(0),
             latency: latency.max(least),
             min_rtt: stats.min_rtt,
-            unresponsive: stats.is_unresponsive(now),
+            unresponsive: stats.should_avoid(now),
         }
     }
 
@@ -283,7 +311,11 @@ impl NodeLink {
     /// Records the latency of a response from the node.
     pub(crate) fn record_response_latency(&self, took: Duration, now: Instant) {
         let mut stats = self.lock_stats();
-        stats.latency.record(took, now);
+        // A stall must not raise the estimate, or the next stall would be detected and hedged too late.
+        if stats.stalled_at.is_none_or(|at| at + took <= now) {
+            stats.latency.record(took, now);
+        }
+        stats.suspected_at = None;
         stats.waiting_since = Some(now);
     }
 
@@ -334,6 +366,21 @@ mod tests {
             link.dial_failover_deadline(late),
             late + SLOW_DIAL_FAILOVER_AFTER
         );
+    }
+
+    #[test]
+    fn stalled_node_stays_avoided_and_keeps_its_hedge_delay() {
+        let link = Arc::new(NodeLink::new(None, "a:1".to_owned()));
+        let (start, ms) = (Instant::now(), Duration::from_millis);
+        let is_avoided = |at| link.routing_candidate(true, start + ms(at)).unresponsive;
+        link.record_response_latency(ms(1), start);
+        let threshold = link.slow_threshold();
+        let request = link.track_in_flight_request(start);
+        assert!(is_avoided(70) && is_avoided(200));
+        link.record_response_latency(ms(300), start + ms(300));
+        drop(request);
+        assert!(is_avoided(3_000) && !is_avoided(3_300));
+        assert_eq!(link.slow_threshold(), threshold);
     }
 
     #[test]

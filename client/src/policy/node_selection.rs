@@ -46,7 +46,7 @@ pub(crate) struct Candidate {
     pub(crate) latency: Duration,
     /// The shortest round trip of the connection to the node; zero if unknown.
     pub(crate) min_rtt: Duration,
-    /// True if the node has outstanding requests, and has not responded for unusually long.
+    /// True if the node has owed responses for unusually long, now or recently.
     pub(crate) unresponsive: bool,
 }
 
