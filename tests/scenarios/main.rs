@@ -69,6 +69,7 @@ mod misbehaving_clients;
 mod network;
 mod network_partitions;
 mod node_admission;
+mod one_bad_node;
 mod rare_path_regressions;
 mod reads;
 mod rebuilt_nodes;

@@ -34,6 +34,7 @@ pub mod hints;
 pub mod idempotence;
 pub mod index;
 pub mod last_write_wins;
+pub mod latency;
 pub mod linearizability;
 pub mod listing;
 pub(crate) mod lost_range_recovery;
