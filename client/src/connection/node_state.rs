@@ -290,6 +290,18 @@ impl NodeLink {
         self.lock_stats().draining_until = Some(now + AVOID_DRAINING_FOR);
     }
 
+    /// Records an `unavailable` response. After a recent stall, the node is probably isolated from its peers,
+    /// and its quick rejections would otherwise attract requests.
+    pub(crate) fn record_unavailable(&self, now: Instant) {
+        let mut stats = self.lock_stats();
+        if stats
+            .stalled_at
+            .is_some_and(|at| now < at + 2 * AVOID_STALLED_FOR)
+        {
+            stats.stalled_at = Some(now);
+        }
+    }
+
     /// Whether the maintenance task should connect to the node.
     pub(crate) fn needs_dial(&self, now: Instant) -> bool {
         self.is_dial_requested.load(Ordering::Relaxed)
@@ -381,6 +393,8 @@ mod tests {
         drop(request);
         assert!(is_avoided(3_000) && !is_avoided(3_300));
         assert_eq!(link.slow_threshold(), threshold);
+        link.record_unavailable(start + ms(3_300));
+        assert!(is_avoided(6_000));
     }
 
     #[test]

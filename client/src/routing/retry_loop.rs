@@ -548,6 +548,10 @@ impl RetryState<'_> {
                         .clock
                         .record_node_time(time_ms, attempt.started, now);
                 }
+                if matches!(&response, Response::Error(error) if error.code == ErrorCode::Unavailable)
+                {
+                    attempt.link.record_unavailable(now);
+                }
                 if let Response::Got(got) = &response
                     && let Some(count) = got.replicas
                     && let Request::Get(get) = &*self.request
