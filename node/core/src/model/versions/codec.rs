@@ -38,6 +38,14 @@ pub(crate) fn put_count(out: &mut BytesMut, count: usize) {
     put_varint(out, u64::try_from(count).expect("counts fit 64 bits"));
 }
 
+/// The minimum size of an encoded actor.
+pub(crate) const ACTOR_BYTES: usize = 16 + 1;
+
+pub(crate) fn put_actor(out: &mut BytesMut, actor: Actor) {
+    out.put_u128(actor.uuid.get());
+    put_varint(out, actor.epoch);
+}
+
 /// Appends a version vector to `out`, grouped by node UUID: the UUID, then its delta-encoded epochs, each
 /// with its counter.
 pub(crate) fn put_version_vector(out: &mut BytesMut, vector: &VersionVector) {
@@ -148,6 +156,12 @@ impl<'a> Reader<'a> {
         let count = usize::try_from(self.varint()?).map_err(|_| Malformed)?;
         let fits = count <= self.unread.len() / item_bytes_min;
         fits.then_some(count).ok_or(Malformed)
+    }
+
+    pub(crate) fn read_actor(&mut self) -> Result<Actor, Malformed> {
+        let uuid = NodeUuid::new(u128::from_be_bytes(self.read_array()?));
+        let epoch = self.varint()?;
+        Ok(Actor { uuid, epoch })
     }
 
     pub(crate) fn read_version_vector(&mut self) -> Result<VersionVector, Malformed> {

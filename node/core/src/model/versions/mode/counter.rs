@@ -10,6 +10,7 @@
 //! responses to clients must use [`VersionSet::state_visible_at`].
 
 mod compaction;
+mod duplicates;
 pub(super) mod expiry;
 pub(in crate::model::versions) mod state;
 #[cfg(test)]
@@ -20,11 +21,12 @@ use quorate_wire::{BucketInfo, Condition, ErrorBody, UpdateKind, WriteRequest};
 
 pub(crate) use self::expiry::IncrementArgs;
 pub use self::{
+    duplicates::{DuplicateIncrementDots, DuplicateIncrements, IncrementIdentity},
     expiry::TtlWindowLifetime,
     state::{
         CompactedBase, CompactionRound, Counter, CounterCausalContext, CounterRejection,
-        DUPLICATE_INCREMENTS_MAX, DuplicateIncrementDots, IncrementAckState, IncrementIdentity,
-        RecentIncrement, Shard, ShardTotal, TtlWindowEnd, TtlWindowSums,
+        DUPLICATE_INCREMENTS_MAX, IncrementAckState, RecentIncrement, Shard, ShardTotal,
+        TtlWindowEnd, TtlWindowSums,
     },
 };
 use super::interface::{

@@ -6,8 +6,9 @@
 use quorate_ring::NodeUuid;
 use xxhash_rust::xxh3::Xxh3;
 
-use super::state::{
-    CompactedBase, CompactionRound, Counter, DuplicateIncrementDots, IncrementIdentity, Shard,
+use super::{
+    duplicates::{DuplicateEntry, feed_entry_to_hasher},
+    state::{CompactedBase, CompactionRound, Counter, Shard},
 };
 use crate::model::versions::dot::Actor;
 
@@ -51,10 +52,7 @@ impl Counter {
             upto_ms,
             ..CompactedBase::default()
         };
-        base.sums = self.sums_by_window(
-            self.compacted_shards(&base),
-            self.compacted_duplicates(&base),
-        );
+        base.sums = self.sums_by_window(self.compacted_shards(&base), upto_ms);
         let is_new = !base.actors.is_empty() || self.compacted_duplicates(&base).next().is_some();
         is_new.then_some(base)
     }
@@ -63,7 +61,8 @@ impl Counter {
     fn is_shard_idle(&self, actor: Actor, upto_ms: u64) -> bool {
         let mut newer = self
             .duplicates
-            .values()
+            .iter()
+            .map(|(_, duplicate)| duplicate)
             .filter(|duplicate| upto_ms < duplicate.at_ms);
         let shard = self.shards.get(&actor);
         shard.is_some_and(|shard| shard.last_increment_ms() <= upto_ms)
@@ -76,10 +75,7 @@ impl Counter {
             .filter_map(|actor| self.shards.get(actor))
     }
 
-    fn compacted_duplicates<'a>(
-        &'a self,
-        base: &'a CompactedBase,
-    ) -> impl Iterator<Item = (&'a IncrementIdentity, &'a DuplicateIncrementDots)> {
+    fn compacted_duplicates(&self, base: &CompactedBase) -> impl Iterator<Item = DuplicateEntry> {
         let duplicates = self.duplicates.iter();
         duplicates.filter(|(_, duplicate)| duplicate.at_ms <= base.upto_ms)
     }
@@ -88,8 +84,7 @@ impl Counter {
     #[must_use]
     pub fn compacted_part_hash(&self, base: &CompactedBase) -> Option<u128> {
         let is_idle = |actor: &Actor| self.is_shard_idle(*actor, base.upto_ms);
-        let sums =
-            self.sums_by_window(self.compacted_shards(base), self.compacted_duplicates(base));
+        let sums = self.sums_by_window(self.compacted_shards(base), base.upto_ms);
         if !base.actors.iter().all(is_idle) || sums != base.sums {
             return None;
         }
@@ -98,7 +93,7 @@ impl Counter {
         self.compacted_shards(base)
             .for_each(|shard| hash_shard(&mut hash, shard));
         self.compacted_duplicates(base)
-            .for_each(|duplicate| hash_duplicate_increment(&mut hash, duplicate));
+            .for_each(|entry| feed_entry_to_hasher(&entry, |part| hash.update(part)));
         Some(hash.digest128())
     }
 
@@ -122,9 +117,7 @@ impl Counter {
             hash_actor(&mut hash, *actor);
             hash_shard(&mut hash, shard);
         }
-        self.duplicates
-            .iter()
-            .for_each(|duplicate| hash_duplicate_increment(&mut hash, duplicate));
+        hash.update(self.duplicates.hash_input());
         for round in [self.base.round, self.voted_round, self.base_deleted] {
             hash_compaction_round(&mut hash, round);
         }
@@ -147,15 +140,4 @@ fn hash_actor(hash: &mut Xxh3, actor: Actor) {
 fn hash_shard(hash: &mut Xxh3, shard: &Shard) {
     hash.update(&shard.current.n.to_le_bytes());
     hash.update(&shard.deleted.n.to_le_bytes());
-}
-
-fn hash_duplicate_increment(
-    hash: &mut Xxh3,
-    (increment, duplicate): (&IncrementIdentity, &DuplicateIncrementDots),
-) {
-    hash.update(&increment.op.to_bytes());
-    for dot in &duplicate.dots {
-        hash_actor(hash, dot.actor);
-        hash.update(&dot.n.to_le_bytes());
-    }
 }

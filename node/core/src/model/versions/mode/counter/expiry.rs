@@ -4,8 +4,11 @@
 //! started counting concurrently, or if the TTL was shortened. A single expiry time per counter would be
 //! wrong: a merge would carry the counts of an expired window into the next one.
 
-use super::state::{
-    Counter, DuplicateIncrementDots, IncrementIdentity, Shard, TtlWindowEnd, TtlWindowSums,
+use smallvec::SmallVec;
+
+use super::{
+    duplicates::DuplicateIncrementDots,
+    state::{Counter, Shard, TtlWindowEnd, TtlWindowSums},
 };
 use crate::model::versions::dot::{Actor, Dot};
 
@@ -30,14 +33,15 @@ impl Counter {
     /// Returns the sum of each TTL window, excluding increments that are deleted or known to have expired.
     #[must_use]
     pub fn live_sums_by_window(&self) -> TtlWindowSums {
-        self.sums_by_window(self.shards.values(), self.duplicates.iter())
+        self.sums_by_window(self.shards.values(), u64::MAX)
     }
 
-    /// Sums the compacted base and `shards` per TTL window, minus `duplicates` and deleted or expired counts.
+    /// Sums the compacted base and `shards` per TTL window, minus deleted or expired counts, and minus the
+    /// duplicates up to `upto_ms`.
     pub(super) fn sums_by_window<'a>(
         &self,
         shards: impl Iterator<Item = &'a Shard>,
-        duplicates: impl Iterator<Item = (&'a IncrementIdentity, &'a DuplicateIncrementDots)>,
+        upto_ms: u64,
     ) -> TtlWindowSums {
         let mut sums = TtlWindowSums::new();
         if self.base_deleted < self.base.round {
@@ -50,7 +54,9 @@ impl Counter {
         for shard in shards.filter(|shard| shard.is_live()) {
             add(shard.window_end, shard.total_minus_deleted());
         }
-        for (increment, duplicate) in duplicates.filter(|(_, duplicate)| duplicate.dots.len() > 1) {
+        let duplicates = self.duplicates.with_surplus().iter();
+        for (increment, duplicate) in duplicates.filter(|(_, duplicate)| duplicate.at_ms <= upto_ms)
+        {
             for end in self.duplicate_increment_expiries(duplicate) {
                 add(end, increment.amount.wrapping_neg());
             }
@@ -64,7 +70,7 @@ impl Counter {
     fn duplicate_increment_expiries(
         &self,
         duplicate: &DuplicateIncrementDots,
-    ) -> Vec<TtlWindowEnd> {
+    ) -> impl Iterator<Item = TtlWindowEnd> {
         let end = |dot: &Dot| {
             // A copy that was compacted cannot be subtracted, so it is the one that counts.
             let Some(shard) = self.shards.get(&dot.actor) else {
@@ -72,10 +78,10 @@ impl Counter {
             };
             (shard.deleted.n < dot.n).then_some(shard.window_end)
         };
-        let mut ends: Vec<TtlWindowEnd> = duplicate.dots.iter().filter_map(end).collect();
+        let mut ends: SmallVec<[TtlWindowEnd; 2]> = duplicate.dots.iter().filter_map(end).collect();
         ends.sort_unstable();
         let counted = usize::from(ends.len() == duplicate.dots.len());
-        ends.into_iter().skip(counted).collect()
+        ends.into_iter().skip(counted)
     }
 
     /// Marks the TTL windows that end at or before `now_ms` (Unix ms) as expired.

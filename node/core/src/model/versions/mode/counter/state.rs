@@ -28,7 +28,11 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize};
+use smallvec::smallvec;
 
+use super::duplicates::{
+    DuplicateIncrementDots, DuplicateIncrements, IncrementIdentity, NewDuplicates,
+};
 use crate::model::versions::{
     dot::{Actor, Dot, OpHash},
     last_op_per_writer::{self, RetentionDecision, TimestampedOp, WRITERS_MAX},
@@ -81,15 +85,6 @@ pub struct CompactionRound {
     pub epoch: u64,
     /// A unique number from a range that the initiating node has reserved on disk.
     pub number: u64,
-}
-
-/// Identifies an increment and all its retries.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct IncrementIdentity {
-    /// The hash of its operation id.
-    pub op: OpHash,
-    /// The amount added; may be negative.
-    pub amount: i64,
 }
 
 /// An increment that a shard remembers in order to recognise retries.
@@ -196,26 +191,12 @@ impl Shard {
     }
 }
 
-/// The dots of an increment that retries may have applied more than once. Used to subtract the surplus.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct DuplicateIncrementDots {
-    /// The newest time among its copies, in Unix milliseconds.
-    pub at_ms: u64,
-    /// The dots of its copies.
-    pub dots: BTreeSet<Dot>,
-}
-
 impl DuplicateIncrementDots {
     fn from_recent_increment(actor: Actor, listed: &RecentIncrement) -> Self {
         let n = listed.n;
         let at_ms = listed.at_ms;
-        let dots = BTreeSet::from([Dot { actor, n }]);
+        let dots = smallvec![Dot { actor, n }];
         Self { at_ms, dots }
-    }
-
-    fn merge(&mut self, other: &Self) {
-        self.at_ms = self.at_ms.max(other.at_ms);
-        self.dots.extend(&other.dots);
     }
 }
 
@@ -266,7 +247,7 @@ pub struct Counter {
     /// Each actor's contribution to the value.
     pub shards: BTreeMap<Actor, Shard>,
     /// The increments that retries may have applied twice. All are newer than `base.upto_ms`.
-    pub duplicates: BTreeMap<IncrementIdentity, DuplicateIncrementDots>,
+    pub duplicates: DuplicateIncrements,
     /// The total of the shards and duplicate entries that were compacted.
     pub base: CompactedBase,
     /// The last compaction round on which an owner has voted.
@@ -337,12 +318,9 @@ impl Counter {
             }
             ours.deleted = deleted;
         }
-        for (increment, theirs) in &other.duplicates {
-            if self.duplicates.get(increment) != Some(theirs) {
-                self.duplicates.entry(*increment).or_default().merge(theirs);
-                added.insert(*increment);
-            }
-        }
+        let received = other.duplicates.difference(&self.duplicates);
+        added.extend(received.keys());
+        self.duplicates.add(received);
         if self.base.round < other.base.round {
             self.base = other.base.clone();
         }
@@ -350,8 +328,7 @@ impl Counter {
             self.shards.remove(actor);
         }
         self.record_duplicates(&added);
-        self.duplicates
-            .retain(|_, duplicate| self.base.upto_ms < duplicate.at_ms);
+        self.duplicates.remove_up_to(self.base.upto_ms);
         self.voted_round = self.voted_round.max(other.voted_round);
         self.base_deleted = self.base_deleted.max(other.base_deleted);
         self.deleted_ms = self.deleted_ms.max(other.deleted_ms);
@@ -371,10 +348,11 @@ impl Counter {
             copies.extend(listed.map(|listed| (listed, *actor)));
         }
         copies.sort_unstable_by_key(|(listed, _)| listed.increment);
+        let mut found = NewDuplicates::new();
         for copies in copies.chunk_by(|(a, _), (b, _)| a.increment == b.increment) {
             let increment = copies[0].0.increment;
-            if copies.len() > 1 || self.duplicates.contains_key(&increment) {
-                let duplicate = self.duplicates.entry(increment).or_default();
+            if copies.len() > 1 || self.duplicates.contains(increment) {
+                let duplicate = found.entry(increment).or_default();
                 for (listed, actor) in copies {
                     duplicate.merge(&DuplicateIncrementDots::from_recent_increment(
                         *actor, listed,
@@ -382,6 +360,7 @@ impl Counter {
                 }
             }
         }
+        self.duplicates.add(found);
     }
 
     /// Returns the amount of the increment `op`, if the counter still remembers it.
@@ -389,8 +368,8 @@ impl Counter {
     pub fn increment_amount(&self, op: OpHash) -> Option<i64> {
         let listed = self.shards.values().flat_map(|shard| shard.recent.iter());
         let mut known = listed
-            .map(|listed| &listed.increment)
-            .chain(self.duplicates.keys());
+            .map(|listed| listed.increment)
+            .chain(self.duplicates.find_op(op));
         known.find(|known| known.op == op).map(|known| known.amount)
     }
 
@@ -460,15 +439,17 @@ impl Counter {
         repeatable.extend(
             shard.remember_increment(new, recent_max, capacity, |n| ack_state(Dot { actor, n }))?,
         );
+        let mut entries = NewDuplicates::new();
         for recent in repeatable
             .iter()
             .filter(|recent| self.base.upto_ms < recent.at_ms)
         {
-            let duplicate = self.duplicates.entry(recent.increment).or_default();
+            let duplicate = entries.entry(recent.increment).or_default();
             duplicate.merge(&DuplicateIncrementDots::from_recent_increment(
                 actor, recent,
             ));
         }
+        self.duplicates.add(entries);
         let fits = self.duplicates.len() <= DUPLICATE_INCREMENTS_MAX.max(duplicates_before);
         fits.then_some(dot)
             .ok_or(CounterRejection::TooManyDuplicates)
