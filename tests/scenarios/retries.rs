@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use quorate_core::{
-    model::versions::{RETAINED_OP_IDS_MAX, VersionSet, WRITER_RETENTION_MS},
+    model::versions::{RETAINED_OP_IDS_MAX, RETRIED_OPS_MAX, VersionSet, WRITER_RETENTION_MS},
     storage::{RecordKey, format},
 };
 use quorate_sim::{test_cluster::TestCluster, world::clock::unix_ms};
@@ -73,7 +73,11 @@ impl RetryFixture {
         WriteRequest {
             bucket: BUCKET.to_owned(),
             key: "key".into(),
-            value: Some(value.to_string().into()),
+            value: Some(if self.mode == Mode::Document {
+                format!(r#"{{"n":{value}}}"#).into()
+            } else {
+                value.to_string().into()
+            }),
             update: if self.uses_increments() {
                 UpdateKind::Increment
             } else {
@@ -248,6 +252,138 @@ fn retry_of_possibly_forgotten_op_id_is_not_reapplied() {
             [if key.uses_increments() { "1200" } else { "1" }]
         );
     }
+}
+
+#[test]
+fn stranded_first_attempt_does_not_undo_delete_of_busy_key() {
+    for mode in [Mode::Counter, Mode::Siblings, Mode::Document, Mode::Lww] {
+        let mut key = RetryFixture::new(mode, 0);
+        key.cluster.wait(1_000);
+        key.cluster.world.isolate(4);
+        key.cluster.wait(10_000);
+        let first = WriteRequest {
+            w: Some(1),
+            ..key.uuid_v7_write(0, 7)
+        };
+        key.send(4, &first).unwrap();
+        key.resend(&first).unwrap();
+        key.cluster.wait(100);
+        key.write_many(1);
+        key.cluster.wait(WRITER_RETENTION_MS + 1_000);
+        key.write_many(150);
+        let id = key.next_op_id(0);
+        let delete = WriteRequest {
+            value: None,
+            update: UpdateKind::Set,
+            context: key.read().context,
+            ..key.write(id, 0)
+        };
+        let reply = key.cluster.request(0, Request::Delete(delete), 5_000);
+        assert!(matches!(reply, Some(Response::Written(_))), "{reply:?}");
+        key.cluster.wait(100);
+        assert!(key.record(0).0.is_all_tombstones(), "{mode}");
+        assert!(!key.record(4).0.is_all_tombstones(), "{mode}");
+
+        key.cluster.world.network.heal();
+        key.cluster.wait(30_000);
+        for node in 0..5 {
+            let (record, _) = key.record(node);
+            let is_zero = record
+                .counter()
+                .is_some_and(|counter| counter.value() == Some(0));
+            assert!(record.is_all_tombstones() || is_zero, "{mode}: {record:?}");
+        }
+    }
+}
+
+#[test]
+fn stranded_first_attempt_does_not_return_as_sibling() {
+    let mut cluster = TestCluster::new(1);
+    let (stranded, healthy) = (cluster.owner(0, 0), cluster.owner(0, 1));
+    cluster.world.isolate(stranded);
+    let (retried, _) = cluster.put(stranded, 0, None);
+    let mut seen = cluster.send(healthy, retried).context();
+    assert_eq!(cluster.world.history.op(retried).dots.len(), 2);
+    for _ in 0..200 {
+        seen = cluster.put(healthy, 0, Some(seen)).1.context();
+        cluster.wait(400);
+    }
+    assert!(
+        !cluster
+            .world
+            .history
+            .may_be_forgotten(retried, cluster.world.now)
+    );
+    cluster.world.network.heal();
+    cluster.wait(15_000);
+    assert_eq!(cluster.get(healthy, 0, 3).ops().len(), 1);
+    cluster.finish();
+}
+
+#[test]
+fn retried_op_ids_are_bounded_by_count_and_age() {
+    let mut key = RetryFixture::new(Mode::Siblings, 0);
+    let mut retry_many = |count| {
+        for _ in 0..count {
+            let id = key.next_op_id(0);
+            let reply = key.resend(&key.write(id, 1)).unwrap();
+            key.writers.release_op_id(id, Ok(&Response::Written(reply)));
+        }
+        key.cluster.wait(100);
+        key.record(0).0.retried_ops().collect::<Vec<_>>()
+    };
+    let oldest = retry_many(1)[0];
+    assert!(retry_many(RETRIED_OPS_MAX - 1).contains(&oldest));
+    let newest = retry_many(1);
+    assert!(newest.len() == RETRIED_OPS_MAX && !newest.contains(&oldest));
+    for (days, count) in [
+        (1, RETRIED_OPS_MAX),
+        (6, RETRIED_OPS_MAX),
+        (8, RETRIED_OPS_MAX),
+        (9, 0),
+    ] {
+        key.cluster.world.set_clocks(days * 86_400_000);
+        key.cluster.wait(5_000);
+        let write = key.uuid_v7_write(days * 86_400_000, 1);
+        key.send(0, &write).unwrap();
+        key.cluster.wait(100);
+        assert_eq!(key.record(0).0.retried_ops().count(), count, "day {days}");
+    }
+}
+
+#[test]
+fn increments_share_retry_entries_instead_of_copying_them() {
+    let mut key = RetryFixture::new(Mode::Counter, 0);
+    for _ in 0..20 {
+        let increment = key.uuid_v7_write(0, 1);
+        key.resend(&increment).unwrap();
+    }
+    key.cluster.wait(100);
+    let (before, _) = key.record(1);
+    key.write_many(1);
+    assert_eq!(key.values(), ["21"]);
+    let mut merged = before.clone();
+    assert_eq!(merged.merge(&key.record(0).0), Ok(true));
+    let [old, new] = [&before, &merged].map(|state| &state.counter().unwrap().duplicates);
+    assert_eq!(new.len(), 20);
+    assert!(std::ptr::eq(old.bytes(), new.bytes()));
+}
+
+#[test]
+fn counter_with_retry_entry_hashes_as_in_release_0_4() {
+    let mut key = RetryFixture::new(Mode::Counter, 0);
+    let increment = key.uuid_v7_write(0, 1);
+    key.resend(&increment).unwrap();
+    key.cluster.wait(100);
+    let (record, _) = key.record(1);
+    let counter = record.counter().unwrap();
+    let (actor, shard) = counter.shards.first_key_value().unwrap();
+    let uuid = actor.uuid.get().to_le_bytes();
+    let dot = [&uuid[..], &actor.epoch.to_le_bytes(), &1_u64.to_le_bytes()].concat();
+    let op = shard.recent[0].increment.op.to_bytes();
+    // The shard with nothing deleted, the retry entry, and then three rounds and two times.
+    let input = [&dot[..], &[0; 8], &op, &dot, &[0; 64]].concat();
+    assert_eq!(counter.hash(), xxhash_rust::xxh3::xxh3_64(&input));
 }
 
 #[test]

@@ -17,7 +17,10 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::{
     clients::{index_terms, op_ids_and_node_affinity::ClientOpId},
-    oracle::{read_consistency::VisibleWrite, retries::RETRY_WINDOW},
+    oracle::{
+        read_consistency::VisibleWrite,
+        retries::{MarkedRetries, RETRY_WINDOW},
+    },
 };
 
 /// Number of an operation in this run.
@@ -197,6 +200,8 @@ pub struct History {
     pub ops_by_id: BTreeMap<u128, OpIndex>,
     /// If set, values are JSON documents with index terms of this kind.
     pub term_kind: Option<TermKind>,
+    /// The writes that were applied as retries.
+    pub retries: MarkedRetries,
     traversal: u32,
 }
 
@@ -281,7 +286,9 @@ impl History {
         let has_jumped = |ms| ms + RETRY_WINDOW / 1_000_000 < self.cluster_ms;
         let old = op.started + RETRY_WINDOW < now || op.cluster_ms.is_some_and(has_jumped);
         let purged = op.started < self.purged_at[index_of(op.key)];
-        op.dots.len() > 1 && (purged || (since > RETAINED_OP_IDS_MIN && old))
+        // With wrong clocks, cluster time can jump beyond the retention of retries too.
+        let is_kept = self.retries.must_be_remembered(index, op.key) && op.cluster_ms.is_none();
+        op.dots.len() > 1 && (purged || (since > RETAINED_OP_IDS_MIN && old && !is_kept))
     }
 
     /// Returns the operation with this operation id, if the workload issued the id.

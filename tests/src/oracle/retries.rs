@@ -1,16 +1,68 @@
 //! P6: a retry within 30 seconds gets a definite response, however busy its key is and whatever other
 //! clients' clocks show. Only the date in a write's own operation id can cause its rejection.
 
-use quorate_core::{effect::observability_event::Event, node::Node};
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_core::{
+    effect::observability_event::Event,
+    model::versions::{Actor, RETRIED_OPS_MAX},
+    node::Node,
+};
 use quorate_wire::{Limit, OpIdParts, Request, Response};
 
 use super::{CheckResult, Violation, bulk_loads, exempt_if};
-use crate::world::{World, clock::unix_ms, key_owners::COUNTER_BUCKET, rng::nanos};
+use crate::{
+    clients::history::{Op, OpIndex},
+    world::{World, clock::unix_ms, key_owners::COUNTER_BUCKET, rng::nanos},
+};
 
 const GUARANTEE: &str = "definite retry (P6)";
 /// For how long a key must recognise a retry, in nanoseconds.
 pub const RETRY_WINDOW: u64 = 30_000_000_000;
 const HOUR_MS: u64 = 3_600_000;
+
+/// Derives from the requests that nodes receive which retried writes even a busy key must not forget.
+#[derive(Debug, Default)]
+pub struct MarkedRetries {
+    /// For a write and a node: whether all attempts that reached the node were marked as retries.
+    is_marked: BTreeMap<(OpIndex, usize), bool>,
+    /// For each key: the writes that have reached some node as retries.
+    by_key: BTreeMap<u32, BTreeSet<OpIndex>>,
+    applied_by: BTreeSet<(OpIndex, Actor)>,
+    /// For a replaced write: whether every coordinator that replaced it had applied its retry before.
+    is_replaced_knowingly: BTreeMap<OpIndex, bool>,
+}
+
+impl MarkedRetries {
+    pub(super) fn record_arrival(
+        &mut self,
+        node: usize,
+        index: OpIndex,
+        key: u32,
+        is_resent: bool,
+    ) {
+        *self.is_marked.entry((index, node)).or_insert(true) &= is_resent;
+        if is_resent {
+            self.by_key.entry(key).or_default().insert(index);
+        }
+    }
+
+    pub(super) fn record_applied(&mut self, node: usize, actor: Actor, index: OpIndex, op: &Op) {
+        if self.is_marked.get(&(index, node)) == Some(&true) {
+            self.applied_by.insert((index, actor));
+        }
+        for &replaced in op.seen.iter().flat_map(|seen| seen.ops.iter()) {
+            let is_known = self.applied_by.contains(&(replaced, actor));
+            *self.is_replaced_knowingly.entry(replaced).or_insert(true) &= is_known;
+        }
+    }
+
+    /// True if every record that has replaced the write must list it as a retry.
+    pub(crate) fn must_be_remembered(&self, index: OpIndex, key: u32) -> bool {
+        self.is_replaced_knowingly.get(&index) == Some(&true)
+            && self.by_key.get(&key).map_or(0, BTreeSet::len) <= RETRIED_OPS_MAX
+    }
+}
 
 impl World {
     const fn may_most_clocks_be_wrong(&self) -> bool {

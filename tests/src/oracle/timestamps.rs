@@ -195,7 +195,7 @@ pub(super) fn date_ms(op_id: u128) -> Option<u64> {
 }
 
 impl World {
-    /// Classifies how each write in an input has arrived, for `check_timestamp_order`.
+    /// Classifies how each write in an input has arrived, for `check_timestamp_order` and `MarkedRetries`.
     pub(super) fn record_arrivals(&mut self, node: usize, machine: &Node, input: &Input) {
         let (writes, is_direct) = if let Input::Request(attempt) = input {
             if let Request::Put(write) | Request::Delete(write) = &attempt.request {
@@ -227,6 +227,10 @@ impl World {
             let Some(index) = self.history.find(&write.op_id) else {
                 continue;
             };
+            let key = self.history.op(index).key;
+            self.history
+                .retries
+                .record_arrival(node, index, key, write.resent);
             let op = self.history.op(index);
             let sent_ms = write.op_id[..]
                 .try_into()

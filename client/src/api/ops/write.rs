@@ -354,8 +354,8 @@ impl<Kind> Write<Kind> {
 
     /// Repeats a write whose outcome was unknown, under its [operation id](Self::op_id).
     ///
-    /// Use this to retry increments: the counter then records the id, and counts it once however late the
-    /// first attempt arrives. With `op_id` alone, a busy counter deduplicates for only 30 seconds.
+    /// The key then records the id, and applies the write once even if the first attempt arrives much later.
+    /// With `op_id` alone, a busy key deduplicates for only 30 seconds.
     pub const fn again(mut self, id: OpId) -> Self {
         self.request.resent = true;
         self.op_id(id)

@@ -60,3 +60,6 @@ pub const LOST_RANGE_REPORTS_GATE: FormatGate =
 /// Gates the cause, problem and advice fields in the error response to a forwarded write.
 pub const ERROR_CAUSES_GATE: FormatGate =
     FormatGate::since_v3("reporting the cause of an error to another node");
+
+/// Gates record format 3, which lists the writes that were applied as retries.
+pub const RETRIED_OPS_GATE: FormatGate = FormatGate::since_v3("remembering retried writes");

@@ -37,7 +37,7 @@ mod write_checks;
 
 pub(crate) use digest::digest;
 pub use digest::listing_digest;
-pub(crate) use version_set::RecentOps;
+pub(crate) use version_set::{RecentOps, RetriedOps};
 pub(crate) use write_checks::{Precondition, Rejection, WriteConstraints};
 
 pub use causal_context::{Context, ContextMacKey, InvalidContextError, SEEN_OPS_MAX};
@@ -54,6 +54,6 @@ pub use new_actor_rules::NewActorReason;
 pub use retry_status::RetryStatus;
 pub use version_set::{
     Delta, DotCollision, EXTRA_IDS_RETENTION_MS, ModeState, RECENT_WINDOW_MS, RETAINED_OP_IDS_MAX,
-    RETAINED_OP_IDS_MIN, RecentOp, Sibling, VersionSet,
+    RETAINED_OP_IDS_MIN, RETRIED_OPS_MAX, RecentOp, Sibling, VersionSet,
 };
 pub use version_vector::VersionVector;

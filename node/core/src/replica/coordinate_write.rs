@@ -175,7 +175,9 @@ impl Replica {
         let write = intent.write;
         let checks = &intent.checks;
         let allocator = &mut self.dot_allocator;
-        match intent.effect {
+        let (op, request_hash) = (write.op, write.request_hash);
+        let at_ms = write.written_at_ms.max(write.now_ms);
+        let mut outcome = match intent.effect {
             WriteEffect::AddSibling => siblings::put(local, allocator, write, checks),
             WriteEffect::UpdateSiblings => {
                 siblings::ttl_renewal::put_keeping_expiry(local, allocator, write, checks)
@@ -195,7 +197,13 @@ impl Replica {
             WriteEffect::Restore(payload) => {
                 self.restore_from_backup(location, local, write, checks, &payload)
             }
+        }?;
+        if intent.remembers_retry
+            && let ClientWriteOutcome::NewVersion { version_set, .. } = &mut outcome
+        {
+            version_set.remember_retry(op, request_hash, at_ms);
         }
+        Ok(outcome)
     }
 
     fn apply_counter_write(

@@ -174,6 +174,8 @@ pub(crate) struct ClientWriteJob {
     pub(crate) checks: WriteConstraints,
     /// True if the store is known to lack the key, so that the read is skipped.
     pub(crate) is_known_absent: bool,
+    /// True if the record must list the write as a retry, because its first attempt may be stranded.
+    pub(crate) remembers_retry: bool,
 }
 
 impl ClientWriteJob {

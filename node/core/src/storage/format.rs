@@ -1,9 +1,11 @@
 //! The encoding of a record: what is stored for a key, and what replicas send each other.
 //!
 //! ```text
-//! magic 'Q' | version 2 | mode and flags | crc32c u32 | list of chunks? | body | chunks
+//! magic 'Q' | version | mode and flags | crc32c u32 | list of chunks? | body | chunks
 //! body: version vector | versions | recent operations | dedup horizon? | state of the mode | vote? | base?
 //! ```
+//!
+//! That is version 2. A record that lists retried writes has version 3, and its body ends with that list.
 //!
 //! Only a [`Delta`] has a base. It is sent, but never stored, and [`decode`] rejects it.
 //!
@@ -31,15 +33,16 @@ use super::record_chunks::{self, FLAG_CHUNKS, HEADER_BYTES, MAGIC, RecordLayout}
 use crate::model::{
     key::RecordKey,
     versions::{
-        Actor, Delta, Dot, HlcTimestamp, ModeState, OpHash, OpId, RecentOp, RecentOps, Sibling,
-        VersionSet, VersionVector,
+        Actor, Delta, Dot, HlcTimestamp, ModeState, OpHash, OpId, RecentOp, RecentOps, RetriedOps,
+        Sibling, VersionSet, VersionVector,
         codec::{self, Malformed, Reader},
         strong::StrongState,
     },
 };
 
-/// The format version that this release writes.
+/// The format version of a record that lists no retried writes.
 pub const RECORD_VERSION: u8 = 2;
+const VERSION_WITH_RETRIES: u8 = 3;
 
 const FLAG_MAY_LACK_WRITES: u8 = 1;
 /// Flag bit: the record has dropped old ids from its list of recent operations. The body then includes
@@ -121,7 +124,9 @@ pub enum CorruptRecord {
     #[error("the data is not a valid record")]
     NotARecord,
     /// The record's format version is unknown: the record is corrupt, or a newer release wrote it.
-    #[error("the record has format {0}; this release supports {RECORD_VERSION}")]
+    #[error(
+        "the record has format {0}; this release supports {RECORD_VERSION} and {VERSION_WITH_RETRIES}"
+    )]
     UnknownVersion(u8),
     /// The checksum or the hash of a chunk does not match: the record is corrupt, or belongs to another key.
     #[error("the record's checksum does not match its content and key")]
@@ -293,6 +298,10 @@ fn encode_record_or_delta(key: &RecordKey, record: &Record, base: &VersionVector
         out[2] |= FLAG_DELTA;
         codec::put_version_vector(&mut out, base);
     }
+    if let Some(retried) = version_set.recent_ops().retried.bytes() {
+        out[1] = VERSION_WITH_RETRIES;
+        out.put_slice(retried);
+    }
     let head_bytes = out.len();
     if !chunks.is_empty() {
         out[2] |= FLAG_CHUNKS;
@@ -340,7 +349,12 @@ fn estimated_size(version_set: &VersionSet) -> usize {
     } else {
         segment.len() + 16
     };
-    let recent = segment + tail.len() * RECENT_OP_BYTES_TYPICAL + 8 + horizon;
+    let retried = version_set
+        .recent_ops()
+        .retried
+        .bytes()
+        .map_or(0, Bytes::len);
+    let recent = segment + retried + tail.len() * RECENT_OP_BYTES_TYPICAL + 8 + horizon;
     let mode = 8 + match version_set.mode() {
         ModeState::Siblings | ModeState::Lww { .. } => 0,
         ModeState::Strong { state, .. } => strong::estimated_size(state),
@@ -515,7 +529,7 @@ fn verify_checksums(key: &RecordKey, bytes: &[u8]) -> Result<(u8, RecordLayout),
     if magic != MAGIC {
         return Err(CorruptRecord::NotARecord);
     }
-    if version != RECORD_VERSION {
+    if version != RECORD_VERSION && version != VERSION_WITH_RETRIES {
         return Err(CorruptRecord::UnknownVersion(version));
     }
     let layout = RecordLayout::parse(bytes).map_err(|Malformed| CorruptRecord::Checksum)?;
@@ -563,12 +577,15 @@ pub fn decode_record_or_delta(
             .filter(|base| !base.is_empty())
             .ok_or(Malformed)?,
     };
-    reader.expect_end()?;
-    let recent =
-        RecentOps::from_parts(segment, tail, horizon_ms).filter(|_| chunks.next().is_none());
-    let version_set = recent
-        .and_then(|recent| VersionSet::from_parts(mode, siblings, vector, recent))
+    let mut recent = RecentOps::from_parts(segment, tail, horizon_ms)
+        .filter(|_| chunks.next().is_none())
         .ok_or(Malformed)?;
+    if bytes[1] == VERSION_WITH_RETRIES {
+        recent.retried =
+            RetriedOps::decode(reader.read_slice(reader.remaining())?).ok_or(Malformed)?;
+    }
+    reader.expect_end()?;
+    let version_set = VersionSet::from_parts(mode, siblings, vector, recent).ok_or(Malformed)?;
     let record = Record {
         version_set,
         suspect: flags & FLAG_MAY_LACK_WRITES != 0,

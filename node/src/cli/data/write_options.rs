@@ -2,7 +2,7 @@
 
 use quorate_client::{Client, Context, Error, OpId, Retry, Sites, Write, raw};
 use quorate_server::view::data::WriteView;
-use quorate_wire::{ErrorCode, Mode, Name, Version, WriteReply};
+use quorate_wire::{ErrorCode, Mode, Name, OpIdParts, Version, WriteReply};
 use serde_json::json;
 
 use super::{
@@ -100,10 +100,17 @@ impl WriteOptions {
         client: &Client,
         bucket: &str,
         key: &Name,
-        write: Write<Kind>,
+        mut write: Write<Kind>,
         seen: Option<Context>,
         out: &mut Out,
     ) -> Result<(), Failure> {
+        // An id in the library's format comes from the error message of an earlier attempt.
+        if let Some(id) = self.op_id
+            && let OpIdParts::Sequenced { .. } =
+                OpIdParts::from_op_id(u128::from_be_bytes(*id.as_bytes()))
+        {
+            write = write.again(id);
+        }
         let context = seen.map(|seen| format!(" --context {}", seen.to_text()));
         let written = send(
             write.sort(&key.sort),

@@ -34,9 +34,7 @@ impl World {
         if let Input::Message(from, message) = input {
             observer.fences.record_received(*from, message);
         }
-        if self.options.lww {
-            self.record_arrivals(node, &machine, input);
-        }
+        self.record_arrivals(node, &machine, input);
         let result = self.check_cluster_time(node, &machine, input);
         self.record_check(result);
         self.processes[node].machine = Some(machine);

@@ -54,6 +54,23 @@ pub(crate) const fn bucket_rules(bucket: &BucketInfo) -> &'static BucketRules {
 }
 
 impl WriteEffect {
+    /// True if only the operation id keeps a late copy of this write from undoing later writes.
+    /// Last-write-wins buckets and renewals compare times instead, and counters have their own entries. A
+    /// restore writes under several ids, which are not tracked.
+    pub(crate) const fn needs_id_to_discard_copies(&self) -> bool {
+        match self {
+            Self::AddSibling
+            | Self::UpdateSiblings
+            | Self::AddSetMember
+            | Self::EditDocument(_) => true,
+            Self::Renew
+            | Self::Overwrite
+            | Self::Increment(_)
+            | Self::DeleteCounter
+            | Self::Restore(_) => false,
+        }
+    }
+
     /// Returns the rules that a coordinator must follow for this kind of write.
     pub(crate) const fn rules(&self) -> WriteCoordinationRules {
         match *self {

@@ -22,10 +22,11 @@ use quorate_wire::{Conflicts, ContentType};
 use smallvec::SmallVec;
 
 pub use self::recent_op_ids::{
-    EXTRA_IDS_RETENTION_MS, RECENT_WINDOW_MS, RETAINED_OP_IDS_MAX, RETAINED_OP_IDS_MIN, RecentOp,
+    EXTRA_IDS_RETENTION_MS, RECENT_WINDOW_MS, RETAINED_OP_IDS_MAX, RETAINED_OP_IDS_MIN,
+    RETRIED_OPS_MAX, RecentOp,
 };
 
-pub(crate) use self::recent_op_ids::RecentOps;
+pub(crate) use self::recent_op_ids::{RecentOps, RetriedOps};
 use super::{
     causal_context::Context,
     dot::{Dot, OpId, short_request_hash},
@@ -224,6 +225,11 @@ impl VersionSet {
         self.recent_ops.iter()
     }
 
+    /// Returns the operations that were applied as retries, superseded or not.
+    pub fn retried_ops(&self) -> impl Iterator<Item = RecentOp> {
+        self.recent_ops.retried.iter()
+    }
+
     /// Returns the list of superseded operations, for its encoding.
     pub(crate) const fn recent_ops(&self) -> &RecentOps {
         &self.recent_ops
@@ -254,7 +260,19 @@ impl VersionSet {
     /// if only its id is known. Returns `None` if the operation is unknown.
     #[must_use]
     pub fn find_applied_op(&self, op: OpId) -> Option<u32> {
-        self.rules().find_applied_op(self, op)
+        let retried = || Some(self.recent_ops.retried.find(op.hash())?.request_hash);
+        self.rules().find_applied_op(self, op).or_else(retried)
+    }
+
+    /// Records that the write which has just made this state was a retry. See [`RetriedOps`].
+    pub(crate) fn remember_retry(&mut self, op: OpId, request_hash: u64, at_ms: u64) {
+        let entry = RecentOp {
+            op: op.hash(),
+            request_hash: short_request_hash(request_hash),
+            at_ms,
+        };
+        let horizon_ms = self.dedup_horizon_ms();
+        self.recent_ops.retried.push(entry, horizon_ms);
     }
 
     /// Returns the context for a response that lists every version of this version set.

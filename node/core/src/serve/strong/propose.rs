@@ -90,10 +90,6 @@ impl PendingWrite {
 }
 
 #[derive(Debug)]
-#[expect(
-    clippy::large_enum_variant,
-    reason = "a box would cost each proposal an allocation"
-)]
 enum ProposalPhase {
     /// The local replica is computing the key's new state from these writes. `until` is their first
     /// deadline.

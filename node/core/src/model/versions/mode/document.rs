@@ -308,6 +308,7 @@ impl VersionSet {
         }
         let mut tags: Vec<_> = self
             .superseded_ops()
+            .chain(self.retried_ops())
             .map(|known| RequestDedupTag::from_op_and_request(known.op, known.request_hash))
             .collect();
         if let Some(document) = self.document() {

@@ -86,7 +86,15 @@ impl VersionSet {
     /// True if this state has superseded the version: its version vector covers `dot`, or it lists `op` as
     /// superseded. Call it only for a version that this state does not hold.
     fn has_superseded_version(&self, dot: Dot, op: OpId) -> bool {
-        self.vector.covers(dot) || self.recent_ops.contains(op.hash())
+        self.vector.covers(dot)
+            || self.recent_ops.contains(op.hash())
+            || self.has_superseded_retry(op)
+    }
+
+    /// True if `op` was applied as a retry, and none of its versions is left.
+    fn has_superseded_retry(&self, op: OpId) -> bool {
+        self.recent_ops.retried.find(op.hash()).is_some()
+            && self.siblings().all(|(_, live)| live.op != op)
     }
 
     pub(super) fn merge_siblings(&mut self, other: &Self) -> Result<bool, DotCollision> {

@@ -11,7 +11,7 @@
 
 use bytes::Bytes;
 
-use super::{Delta, ModeState, VersionSet};
+use super::{Delta, ModeState, RetriedOps, VersionSet};
 use crate::model::versions::{dot::OpId, version_vector::VersionVector};
 
 impl VersionSet {
@@ -45,6 +45,10 @@ impl VersionSet {
                 recent_ops.insert(entry);
             }
         }
+        let retried = op_ids
+            .iter()
+            .filter_map(|op| self.recent_ops.retried.find(op.hash()));
+        recent_ops.retried = RetriedOps::within_limits(retried, self.dedup_horizon_ms());
         let partial = Self {
             siblings,
             vector: self.vector.clone(),

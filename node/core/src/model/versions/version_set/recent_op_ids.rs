@@ -2,19 +2,22 @@
 //!
 //! The list is limited by count and by age. Beyond that, only each writer's last id is kept (see
 //! `last_op_per_writer`). Forgetting an id can let a duplicate through, but cannot lose a version.
+//! Writes that are likely to have a duplicate are also kept in a second list (see `retried_ops`).
 //!
 //! To keep writes cheap however long the list is, it has two parts: a short mutable *tail*, and an immutable
 //! *segment* that successive states share. Periodically the tail is *flushed* into a new segment, and only
 //! then are ids evicted.
 
 mod encoded_segment;
+mod retried_ops;
 
 use std::{iter, mem};
 
 use bytes::Bytes;
 
 use self::encoded_segment::OpIdSegment;
-pub use self::encoded_segment::RecentOp;
+pub(crate) use self::retried_ops::RetriedOps;
+pub use self::{encoded_segment::RecentOp, retried_ops::RETRIED_OPS_MAX};
 use crate::model::versions::{
     dot::OpHash,
     last_op_per_writer::{self, TimestampedOp},
@@ -50,12 +53,16 @@ pub(crate) struct RecentOps {
     tail: Vec<RecentOp>,
     /// The ids of operations sent up to this time, in Unix milliseconds, may have been dropped.
     pub(crate) dedup_horizon_ms: u64,
+    /// A separate list, which the lookups of this type ignore, because it also has live operations.
+    pub(crate) retried: RetriedOps,
 }
 
 impl PartialEq for RecentOps {
     fn eq(&self, other: &Self) -> bool {
         let is_same = self.tail == other.tail && self.segment == other.segment;
-        self.dedup_horizon_ms == other.dedup_horizon_ms && (is_same || self.iter().eq(other.iter()))
+        self.dedup_horizon_ms == other.dedup_horizon_ms
+            && self.retried == other.retried
+            && (is_same || self.iter().eq(other.iter()))
     }
 }
 
@@ -71,6 +78,7 @@ impl RecentOps {
             segment,
             tail,
             dedup_horizon_ms,
+            retried: RetriedOps::default(),
         })
     }
 
@@ -167,6 +175,8 @@ impl RecentOps {
 
     /// Adds the ids that another replica remembers. Returns true if the list changed.
     pub(crate) fn merge(&mut self, theirs: &Self) -> bool {
+        let horizon_ms = self.dedup_horizon_ms.max(theirs.dedup_horizon_ms);
+        let mut changed = self.retried.merge(&theirs.retried, horizon_ms);
         if self.segment.is_empty() && !theirs.segment.is_empty() {
             // Fast path for merging a full list into a delta: share the segment instead of copying its ids.
             let ours = mem::replace(&mut self.tail, theirs.tail.clone());
@@ -177,7 +187,6 @@ impl RecentOps {
             return true;
         }
         let segment = (self.segment != theirs.segment).then(|| theirs.segment.iter());
-        let mut changed = false;
         for entry in segment
             .into_iter()
             .flatten()
@@ -217,6 +226,7 @@ impl RecentOps {
     /// Ids from around `now_ms` are kept even if the list has later times, which result from a wrong or
     /// corrected clock. A node that does not know the cluster's time passes zero, so that no id ages out.
     pub(crate) fn evict_oldest(&mut self, now_ms: u64) {
+        self.retried.evict_expired(self.dedup_horizon_ms);
         if !self.is_segment_rebuild_due() {
             return;
         }
