@@ -223,9 +223,10 @@ impl Node {
 
     fn time_request(&mut self, output: &NodeOutput) {
         let (cluster, health) = (&self.shared.cluster, &mut self.shared.latencies.health);
-        // A distant site always lags behind this one.
+        // A distant site always lags behind this one, and so may a forwarded write that waits for it.
         if let NodeOutput::Send { to, message, .. } = output
             && !cluster.is_in_remote_site(*to)
+            && !(matches!(message, Message::Forward(_)) && cluster.has_several_sites())
         {
             health.on_sent(*to, message, cluster.now.mono);
         } else if let NodeOutput::Store(Command::Write { .. }) = output {
