@@ -20,7 +20,7 @@ impl Counter {
 
     /// True if [`Self::propose_compaction`] will find work for these `owners` once the entries are old
     /// enough.
-    pub(crate) fn has_compactable_part(&self, owners: &[NodeUuid]) -> bool {
+    pub(crate) fn has_compaction_work(&self, owners: &[NodeUuid]) -> bool {
         // Each owner's newest shard is still in use, and cannot be compacted.
         let open = owners
             .iter()
@@ -52,8 +52,8 @@ impl Counter {
             upto_ms,
             ..CompactedBase::default()
         };
-        base.sums = self.sums_by_window(self.compacted_shards(&base), upto_ms);
-        let is_new = !base.actors.is_empty() || self.compacted_duplicates(&base).next().is_some();
+        base.sums = self.sums_by_window(self.shards_to_compact(&base), upto_ms);
+        let is_new = !base.actors.is_empty() || self.duplicates_to_compact(&base).next().is_some();
         is_new.then_some(base)
     }
 
@@ -69,30 +69,30 @@ impl Counter {
             && !newer.any(|duplicate| duplicate.dots.iter().any(|dot| dot.actor == actor))
     }
 
-    fn compacted_shards<'a>(&'a self, base: &'a CompactedBase) -> impl Iterator<Item = &'a Shard> {
+    fn shards_to_compact<'a>(&'a self, base: &'a CompactedBase) -> impl Iterator<Item = &'a Shard> {
         base.actors
             .iter()
             .filter_map(|actor| self.shards.get(actor))
     }
 
-    fn compacted_duplicates(&self, base: &CompactedBase) -> impl Iterator<Item = DuplicateEntry> {
+    fn duplicates_to_compact(&self, base: &CompactedBase) -> impl Iterator<Item = DuplicateEntry> {
         let duplicates = self.duplicates.iter();
         duplicates.filter(|(_, duplicate)| duplicate.at_ms <= base.upto_ms)
     }
 
     /// Hashes the shards and duplicates that `base` replaces. `None` if this state does not match `base`.
     #[must_use]
-    pub fn compacted_part_hash(&self, base: &CompactedBase) -> Option<u128> {
+    pub fn compaction_input_hash(&self, base: &CompactedBase) -> Option<u128> {
         let is_idle = |actor: &Actor| self.is_shard_idle(*actor, base.upto_ms);
-        let sums = self.sums_by_window(self.compacted_shards(base), base.upto_ms);
+        let sums = self.sums_by_window(self.shards_to_compact(base), base.upto_ms);
         if !base.actors.iter().all(is_idle) || sums != base.sums {
             return None;
         }
         let mut hash = Xxh3::new();
         hash_compaction_round(&mut hash, self.base.round);
-        self.compacted_shards(base)
+        self.shards_to_compact(base)
             .for_each(|shard| hash_shard(&mut hash, shard));
-        self.compacted_duplicates(base)
+        self.duplicates_to_compact(base)
             .for_each(|entry| feed_entry_to_hasher(&entry, |part| hash.update(part)));
         Some(hash.digest128())
     }
