@@ -93,7 +93,7 @@ impl Gossip {
             }
         }
         if self.next_sync <= now {
-            self.push_membership_range(now);
+            self.start_membership_sync(now);
         }
     }
 
@@ -110,7 +110,7 @@ impl Gossip {
         updates.truncate(kind.updates_max());
         self.apply_update(now, me);
         for update in &updates {
-            self.apply_relayed_update(now, *update);
+            self.apply_third_party_update(now, *update);
         }
         if let Some(row) = self.members.get_mut(&from) {
             row.last_message_at = now;
@@ -206,13 +206,13 @@ impl Gossip {
 
     /// Returns what identifies this process: the id of the node's data directory, and its boot counter.
     #[must_use]
-    pub const fn data_dir_id_and_boot(&self) -> (NodeUuid, u64) {
+    pub const fn own_process_identity(&self) -> (NodeUuid, u64) {
         (self.me.uuid, self.me.boot)
     }
 
     /// Changes the data directory that this node reports, after the directory has been given a new
     /// uuid.
-    pub fn set_data_dir_id_and_boot(&mut self, uuid: NodeUuid, boot: u64) {
+    pub fn set_process_identity(&mut self, uuid: NodeUuid, boot: u64) {
         (self.me.uuid, self.me.boot) = (uuid, boot);
         self.me.incarnation += 1;
         self.broadcasts.insert(self.me.node, 0);

@@ -64,7 +64,7 @@ pub fn main() -> u8 {
             // clap treats everything after an unknown command as its arguments, so find the output
             // format by hand.
             let format = match manual::unknown_command_error(&cli.command) {
-                Some(_) => format_from_args(env::args_os()),
+                Some(_) => output_format_from_args(env::args_os()),
                 None => cli.output,
             };
             let result = run(cli);
@@ -72,7 +72,8 @@ pub fn main() -> u8 {
             result.unwrap_or_else(|failure| print_failure(&failure, format))
         }
         Err(error)
-            if error.use_stderr() && format_from_args(env::args_os()) == OutputFormat::Json =>
+            if error.use_stderr()
+                && output_format_from_args(env::args_os()) == OutputFormat::Json =>
         {
             print_failure(&output::usage_failure_from_clap(&error), OutputFormat::Json)
         }
@@ -85,7 +86,7 @@ pub fn main() -> u8 {
 }
 
 /// The output format in the arguments, even if they cannot be parsed.
-fn format_from_args(args: impl Iterator<Item = OsString>) -> OutputFormat {
+fn output_format_from_args(args: impl Iterator<Item = OsString>) -> OutputFormat {
     let args = args.map(|arg| arg.to_string_lossy().into_owned());
     let args: Vec<String> = args.take_while(|arg| arg != "--").collect();
     let separate = args
@@ -168,7 +169,7 @@ mod tests {
 
     #[test]
     fn output_format_is_detected_in_unparsable_arguments() {
-        let format_of = |text: &str| format_from_args(text.split(' ').map(OsString::from));
+        let format_of = |text: &str| output_format_from_args(text.split(' ').map(OsString::from));
         assert_eq!(format_of("frobnicate --output json"), OutputFormat::Json);
         assert_eq!(format_of("ring plan --output=json"), OutputFormat::Json);
         assert_eq!(format_of("ring plan -o json"), OutputFormat::Json);

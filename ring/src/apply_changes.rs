@@ -65,7 +65,7 @@ impl From<Placement> for BucketPlacements {
 }
 
 /// The rings and bucket placements that result from the staged changes.
-pub(crate) struct ResultingRingAndPlacements {
+pub(crate) struct PlannedTopology {
     /// The current ring, extended with a rule for each newly allocated placement id.
     pub(crate) old: Ring,
     pub(crate) ring: Ring,
@@ -73,7 +73,7 @@ pub(crate) struct ResultingRingAndPlacements {
     pub(crate) buckets: BucketPlacements,
 }
 
-impl ResultingRingAndPlacements {
+impl PlannedTopology {
     pub(crate) fn new(
         config: &ClusterConfig,
         staged: &StagedChanges,
@@ -111,7 +111,7 @@ impl ResultingRingAndPlacements {
         for ((from, _), (rule, names)) in groups {
             applied.move_buckets_to_placement(from, rule, &names)?;
         }
-        applied.check_used_sites_keep_members()?;
+        applied.check_no_used_site_is_empty()?;
         applied.drop_unused_placement_rules();
         Ok(applied)
     }
@@ -242,7 +242,7 @@ impl ResultingRingAndPlacements {
     }
 
     /// Fails if the changes remove the last member of a site in which a bucket has replicas.
-    fn check_used_sites_keep_members(&self) -> Result<(), PlanError> {
+    fn check_no_used_site_is_empty(&self) -> Result<(), PlanError> {
         for (bucket, placement) in &self.buckets.0 {
             let ring = if placement.as_replication_factor().is_some() {
                 &self.old
@@ -292,7 +292,7 @@ fn apply_member_changes(
     // An operator may declare a node dead even after it has left the ring: the other members are
     // still waiting for it to hand over its records.
     let has_left =
-        |id: NodeId| old.member(id).is_none() && config.members_of_both_rings().contains(&id);
+        |id: NodeId| old.member(id).is_none() && config.members_of_either_ring().contains(&id);
     let mut members = old.members().to_vec();
     let mut replacements = BTreeMap::new();
     let mut dead = Vec::new();

@@ -11,7 +11,7 @@ use std::{
 };
 
 use crate::{
-    apply_changes::{BucketPlacements, PlanError, ResultingRingAndPlacements},
+    apply_changes::{BucketPlacements, PlanError, PlannedTopology},
     cluster_config::ClusterConfig,
     ids::{NodeId, NodeUuid},
     partition::Partition,
@@ -71,7 +71,7 @@ impl ChangePlan {
 
     /// Returns the configuration that starts this ring change. `stable` is the one it was planned from.
     #[must_use]
-    pub fn config_that_begins_change(
+    pub fn into_moving_config(
         self,
         stable: &ClusterConfig,
         note: String,
@@ -100,12 +100,12 @@ impl ChangePlan {
         if staged.base_epoch() != config.epoch || staged.changes().next().is_none() {
             return Err(PlanError::NothingStaged);
         }
-        let ResultingRingAndPlacements {
+        let PlannedTopology {
             old,
             ring,
             dead,
             buckets,
-        } = ResultingRingAndPlacements::new(config, staged, buckets.into())?;
+        } = PlannedTopology::new(config, staged, buckets.into())?;
         let mut bytes = ring.to_bytes();
         bytes.extend(old.hash().to_le_bytes());
         for node in &dead {
@@ -117,7 +117,7 @@ impl ChangePlan {
         let names: BTreeSet<&str> = old.sites().chain(ring.sites()).collect();
         let sites: Vec<_> = names
             .into_iter()
-            .map(|site| SiteBeforeAndAfter {
+            .map(|site| SiteReplicaDiff {
                 before: SiteReplicas::new(&old, site, &used),
                 after: SiteReplicas::new(&ring, site, &used),
             })
@@ -130,7 +130,7 @@ impl ChangePlan {
             .iter()
             .map(|site| site.after.total_replicas_in_site())
             .sum();
-        let worst = |imbalance: fn(&SiteBeforeAndAfter<'_>) -> f64| {
+        let worst = |imbalance: fn(&SiteReplicaDiff<'_>) -> f64| {
             sites.iter().map(imbalance).fold(0.0, f64::max)
         };
         let mut warnings: Vec<_> = sites
@@ -140,8 +140,8 @@ impl ChangePlan {
         warnings.extend(data_loss_warnings(config, &dead));
         Ok(Self {
             imbalance: (
-                worst(|site| site.before.max_to_mean_replica_ratio()),
-                worst(|site| site.after.max_to_mean_replica_ratio()),
+                worst(|site| site.before.replica_imbalance()),
+                worst(|site| site.after.replica_imbalance()),
             ),
             moved_share: ratio(moves.len() as u64, replica_count),
             min_moved_share: ratio(
@@ -153,7 +153,7 @@ impl ChangePlan {
             ),
             replicas_per_node: sites
                 .iter()
-                .flat_map(SiteBeforeAndAfter::replicas_per_node)
+                .flat_map(SiteReplicaDiff::replicas_per_node)
                 .collect(),
             under_replicated: sites.iter().any(|site| site.after.is_under_replicated()),
             warnings,
@@ -233,7 +233,7 @@ impl<'a> SiteReplicas<'a> {
     }
 
     /// Returns the fullest node's replicas per unit of weight, divided by the mean; zero without replicas.
-    fn max_to_mean_replica_ratio(self) -> f64 {
+    fn replica_imbalance(self) -> f64 {
         let mut replica_counts: BTreeMap<NodeId, u64> = BTreeMap::new();
         for node in self.partitions().flat_map(|(_, token)| self.owners(token)) {
             *replica_counts.entry(*node).or_default() += 1;
@@ -307,15 +307,15 @@ impl<'a> SiteReplicas<'a> {
 }
 
 /// One site before and after the change. Partitions are those of the new ring.
-struct SiteBeforeAndAfter<'a> {
+struct SiteReplicaDiff<'a> {
     before: SiteReplicas<'a>,
     after: SiteReplicas<'a>,
 }
 
-impl SiteBeforeAndAfter<'_> {
+impl SiteReplicaDiff<'_> {
     /// Returns the old replicas that need no data transfer. If a placement's replica count grows, the added
     /// owners are excluded: they must receive its buckets even if they already store other buckets.
-    fn replicas_needing_no_transfer(&self, used: &BTreeSet<Placement>) -> SiteReplicas<'_> {
+    fn retained_replicas(&self, used: &BTreeSet<Placement>) -> SiteReplicas<'_> {
         let counts = used.iter().map(|id| {
             [self.before, self.after]
                 .map(|share| SiteReplicas::new(share.ring, share.site, &[*id].into()).replicas)
@@ -331,7 +331,7 @@ impl SiteBeforeAndAfter<'_> {
 
     fn replica_moves(&self, used: &BTreeSet<Placement>) -> Vec<ReplicaMove> {
         let mut moves = Vec::new();
-        let retained = self.replicas_needing_no_transfer(used);
+        let retained = self.retained_replicas(used);
         for (partition, token) in self.after.partitions() {
             let before = retained.owners(token);
             let after = self.after.owners(token);
@@ -395,10 +395,10 @@ impl SiteBeforeAndAfter<'_> {
             // at most once. So cap its fair number at the number that it really gets.
             fair.min(after).saturating_sub(before)
         });
-        let added = self.after.total_replicas_in_site().saturating_sub(
-            self.replicas_needing_no_transfer(used)
-                .total_replicas_in_site(),
-        );
+        let added = self
+            .after
+            .total_replicas_in_site()
+            .saturating_sub(self.retained_replicas(used).total_replicas_in_site());
         deficits
             .sum::<u64>()
             .max(self.count_same_zone_replicas())

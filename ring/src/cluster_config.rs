@@ -87,7 +87,7 @@ pub struct ConfigVoter {
 
 /// A record of the data directories and placements that have been removed from one site.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct RemovalsFromSite {
+pub struct SiteRemovalHistory {
     /// How many data directories no longer serve reads, because they were lost or their node was removed.
     pub retired_directories: u64,
     /// The last epoch in which the site was removed from a placement; zero if it never was.
@@ -123,7 +123,7 @@ pub struct ClusterConfig {
     pub removed: Vec<NodeId>,
     /// The removals in each site so far. Change feeds use them to detect removals that happened while a
     /// consumer was disconnected.
-    pub history: BTreeMap<String, RemovalsFromSite>,
+    pub history: BTreeMap<String, SiteRemovalHistory>,
     /// A human-readable description of the change, including who forced it, if it was forced.
     pub note: String,
     /// The cluster's buckets, encoded by the node; empty until the first change of a bucket.
@@ -314,7 +314,7 @@ impl ClusterConfig {
 
     /// Returns the id of the data directory registered for a member; `None` if the member does not vote.
     #[must_use]
-    pub fn member_data_dir_id(&self, node: NodeId) -> Option<NodeUuid> {
+    pub fn voter_data_dir_id(&self, node: NodeId) -> Option<NodeUuid> {
         let voter = self.voters.iter().find(|voter| voter.node == node);
         voter.map(|voter| voter.uuid)
     }
@@ -322,7 +322,7 @@ impl ClusterConfig {
     /// Returns the id of the data directory with which a member takes part in Paxos on keys of strong
     /// buckets. Covers joining and leaving members too.
     #[must_use]
-    pub fn data_dir_id_for_strong_keys(&self, node: NodeId) -> Option<NodeUuid> {
+    pub fn acceptor_data_dir_id(&self, node: NodeId) -> Option<NodeUuid> {
         let mut all = self.voters.iter().chain(&self.joining_or_leaving);
         all.find(|voter| voter.node == node).map(|voter| voter.uuid)
     }
@@ -331,7 +331,7 @@ impl ClusterConfig {
     /// acknowledgements do not count.
     #[must_use]
     pub fn is_suspended_for_rebuild(&self, node: NodeId) -> bool {
-        self.member_data_dir_id(node) == Some(NodeUuid::NONE)
+        self.voter_data_dir_id(node) == Some(NodeUuid::NONE)
     }
 
     /// Returns the id of a member's data directory for the next configuration. A registered id
@@ -341,7 +341,7 @@ impl ClusterConfig {
         node: NodeId,
         uuid: &impl Fn(NodeId) -> NodeUuid,
     ) -> NodeUuid {
-        self.data_dir_id_for_strong_keys(node)
+        self.acceptor_data_dir_id(node)
             .unwrap_or_else(|| uuid(node))
     }
 
@@ -355,7 +355,7 @@ impl ClusterConfig {
         let excess = next.removed.len().saturating_sub(MEMBERS_MAX);
         next.removed.drain(..excess);
         let is_retired =
-            |voter: &&ConfigVoter| match (voter.uuid, next.member_data_dir_id(voter.node)) {
+            |voter: &&ConfigVoter| match (voter.uuid, next.voter_data_dir_id(voter.node)) {
                 (NodeUuid::NONE, _) => false,
                 (_, None | Some(NodeUuid::NONE)) => true,
                 (before, Some(after)) => before != after && before != NodeUuid::ANY,
@@ -488,7 +488,7 @@ impl ClusterConfig {
 
     /// Returns the members of the old or the new ring that were not declared dead.
     #[must_use]
-    pub fn members_of_both_rings(&self) -> Vec<NodeId> {
+    pub fn members_of_either_ring(&self) -> Vec<NodeId> {
         let old = self.old_ring.iter().flat_map(Ring::members);
         let all = self.ring.members().iter().chain(old);
         let mut all: Vec<NodeId> = all.map(|member| member.id).collect();
@@ -501,7 +501,7 @@ impl ClusterConfig {
     /// True if `node`, running on the data directory `uuid`, may vote on the next epoch.
     #[must_use]
     pub fn may_vote_on_next_config(&self, node: NodeId, uuid: NodeUuid) -> bool {
-        let registered = self.member_data_dir_id(node);
+        let registered = self.voter_data_dir_id(node);
         registered.is_some_and(|registered| registered == uuid || registered == NodeUuid::ANY)
     }
 
@@ -602,7 +602,7 @@ impl ClusterConfig {
             let vacated_epoch = RingEpoch::new(u64::from_le_bytes(take_array(&mut rest)?));
             history.insert(
                 site.to_owned(),
-                RemovalsFromSite {
+                SiteRemovalHistory {
                     retired_directories,
                     vacated_epoch,
                 },

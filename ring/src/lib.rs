@@ -62,7 +62,8 @@ mod token;
 pub use apply_changes::{BucketPlacements, PlanError};
 pub use change_plan::{ChangePlan, ReplicaMove};
 pub use cluster_config::{
-    BUCKET_CATALOGUE_BYTES_MAX, ClusterConfig, ConfigVoter, NOTE_BYTES_MAX, Phase, RemovalsFromSite,
+    BUCKET_CATALOGUE_BYTES_MAX, ClusterConfig, ConfigVoter, NOTE_BYTES_MAX, Phase,
+    SiteRemovalHistory,
 };
 pub use cluster_version::{ClusterVersion, UpgradeNotFinalized};
 pub use codec::RingDecodeError;

@@ -181,7 +181,7 @@ fn spread_across_zones(
         let free = (0..nodes.len()).filter(in_new_zone);
         let best = behind.or_else(|| free.min_by(|a, b| counts.compare_load(position, *a, *b)));
         if let Some(node) = best {
-            let after = preference_list_with_node_at(list, position, node);
+            let after = with_node_at_position(list, position, node);
             counts.update_replica_counts(list, &after);
             *list = after;
         }
@@ -221,7 +221,7 @@ fn balance_replicas_at_position(
         match next_move {
             Some((donor, at)) => {
                 let before = lists[at].clone();
-                lists[at] = preference_list_with_node_at(&before, position, recipient);
+                lists[at] = with_node_at_position(&before, position, recipient);
                 counts.update_replica_counts(&before, &lists[at]);
                 assert_eq!(before[position], Some(donor));
             }
@@ -251,13 +251,13 @@ fn can_take_over_replica(
         let zones = list.iter().flatten().map(|node| nodes[*node].zone);
         zones.collect::<BTreeSet<_>>().len()
     };
-    let after = preference_list_with_node_at(list, position, recipient);
+    let after = with_node_at_position(list, position, recipient);
     (position + 1..=list.len()).all(|end| zones(&list[..end]) <= zones(&after[..end]))
 }
 
 /// Returns the list with node `recipient` at `position`. If `recipient` was further back, it swaps
 /// positions with the node that it displaces.
-fn preference_list_with_node_at(
+fn with_node_at_position(
     list: &[Option<usize>],
     position: usize,
     recipient: usize,

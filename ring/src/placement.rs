@@ -11,7 +11,7 @@ pub const DEFAULT_PLACEMENT: &str = "default";
 /// The maximum number of sites in one placement.
 const SITES_MAX: usize = 16;
 /// The lowest placement id that refers to a [`PlacementRule`] instead of being a replication factor.
-const FIRST_ID_RESERVED_FOR_RULES: u8 = 128;
+const FIRST_RULE_ID: u8 = 128;
 
 /// The id of a placement. Buckets with the same id have the same owners, and share a Merkle tree.
 ///
@@ -28,12 +28,12 @@ impl Placement {
     /// The placement in which every node of every site's preference list is an owner.
     pub const ALL_REPLICAS: Self = Self(u8::MAX);
     /// The maximum number of replicas in one site.
-    pub const REPLICAS_MAX: u8 = FIRST_ID_RESERVED_FOR_RULES - 1;
+    pub const REPLICAS_MAX: u8 = FIRST_RULE_ID - 1;
 
     /// Returns the placement with this number of replicas in the ring's home site.
     #[must_use]
     pub const fn new(replicas: u8) -> Self {
-        Self(if replicas < FIRST_ID_RESERVED_FOR_RULES {
+        Self(if replicas < FIRST_RULE_ID {
             replicas
         } else {
             Self::REPLICAS_MAX
@@ -43,7 +43,7 @@ impl Placement {
     /// Returns the replication factor, or `None` if this id refers to a [`PlacementRule`].
     #[must_use]
     pub const fn as_replication_factor(self) -> Option<u8> {
-        if self.0 < FIRST_ID_RESERVED_FOR_RULES {
+        if self.0 < FIRST_RULE_ID {
             Some(self.0)
         } else {
             None
@@ -52,7 +52,7 @@ impl Placement {
 
     /// Returns the placement ids that are reserved for [`PlacementRule`]s.
     pub(crate) fn ids_reserved_for_rules() -> impl Iterator<Item = Self> {
-        (FIRST_ID_RESERVED_FOR_RULES..u8::MAX).map(Self)
+        (FIRST_RULE_ID..u8::MAX).map(Self)
     }
 
     /// Returns the byte that identifies this placement on disk and in messages.
@@ -153,7 +153,7 @@ impl FromStr for SiteCounts {
             let count = count
                 .parse()
                 .ok()
-                .filter(|count| (1..FIRST_ID_RESERVED_FOR_RULES).contains(count));
+                .filter(|count| (1..FIRST_RULE_ID).contains(count));
             if check_name(site).is_err() || counts.in_site(site) > 0 || counts.0.len() == SITES_MAX
             {
                 return Err(bad());

@@ -258,7 +258,7 @@ impl Ring {
 
     /// Returns the maximum number of replicas of a key in one site, with the present members.
     #[must_use]
-    pub fn replicas_possible_now(&self) -> u8 {
+    pub fn effective_replicas_max(&self) -> u8 {
         let longest = self.tables.iter().map(|table| table.length).max();
         u8::try_from(longest.unwrap_or(0)).unwrap_or(u8::MAX)
     }

@@ -260,14 +260,14 @@ fn joining_and_leaving_members_stay_acceptors_during_ring_change() {
     let moving = stable.begin_ring_change(next, vec![dead], String::new(), uuid);
     let switched = moving.switch_reads_to_new_ring(|_| NodeUuid::new(99));
     assert_eq!(
-        moving.member_data_dir_id(joins),
+        moving.voter_data_dir_id(joins),
         None,
         "it is not a voter yet"
     );
-    assert_eq!(switched.member_data_dir_id(joins), Some(uuid(joins)));
-    assert_eq!(switched.member_data_dir_id(leaves), None);
+    assert_eq!(switched.voter_data_dir_id(joins), Some(uuid(joins)));
+    assert_eq!(switched.voter_data_dir_id(leaves), None);
     for config in [&moving, &switched] {
-        let named = [dead, leaves, joins].map(|node| config.data_dir_id_for_strong_keys(node));
+        let named = [dead, leaves, joins].map(|node| config.acceptor_data_dir_id(node));
         assert_eq!(named, [None, Some(uuid(leaves)), Some(uuid(joins))]);
         assert_eq!(
             &ClusterConfig::from_bytes(&config.to_bytes()).unwrap(),
@@ -318,7 +318,7 @@ fn suspended_member_cannot_vote_until_directory_is_registered() {
         "a ring change does not end a suspension"
     );
     assert_eq!(
-        settled.member_data_dir_id(member(3).id),
+        settled.voter_data_dir_id(member(3).id),
         Some(other),
         "the new member's directory is registered"
     );

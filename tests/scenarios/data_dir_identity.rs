@@ -21,7 +21,7 @@ fn uuid(world: &World, node: usize) -> NodeUuid {
 
 fn is_uuid_in_ring(world: &World, node: usize) -> bool {
     let id = world.processes[node].id;
-    world.rings.newest().member_data_dir_id(id) == Some(uuid(world, node))
+    world.rings.newest().voter_data_dir_id(id) == Some(uuid(world, node))
 }
 
 /// A member with an empty data directory counts towards write quorums immediately, but towards read quorums

@@ -342,8 +342,8 @@ fn joining_member_wiped_after_voting_registers_new_data_dir() {
         let id = logs.cluster.world.processes[3].id;
         assert_eq!(after.epoch.get(), before.epoch.get() + 1);
         assert_ne!(
-            after.data_dir_id_for_strong_keys(id),
-            before.data_dir_id_for_strong_keys(id)
+            after.acceptor_data_dir_id(id),
+            before.acceptor_data_dir_id(id)
         );
         logs.check_all_keys(Phase::Moving);
         logs.cluster.world.start(1);

@@ -275,7 +275,7 @@ fn writes_in_lost_range_are_readable_and_survive_accept_loss() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn overlapping_lost_ranges_shrink_to_their_intersection() {
+fn only_range_lost_on_every_replica_stays_unrecoverable() {
     let mut fixture = GapFixture::new(Mode::Siblings, 3);
     for (position, below, above) in [(0, 9, 2), (1, 1, 9), (2, 5, 5)] {
         fixture.lose_block(fixture.replicas[position], fixture.gap_around(below, above));

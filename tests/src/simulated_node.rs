@@ -192,7 +192,7 @@ impl Process {
         };
         let mut node = Node::new(options, self.clock.moment(now))
             .expect("a node starts on an intact directory");
-        node.handle_known_members(&MembersKnownAtStartup {
+        node.init_known_members(&MembersKnownAtStartup {
             configured: known.to_vec(),
             stored: self.disk.synced(Table::Meta, META_MEMBERS_KEY),
             incarnations: self.disk.synced(Table::Meta, META_INCARNATIONS_KEY),
@@ -201,7 +201,7 @@ impl Process {
                 ..key_owners::KeyLayout::member_in(&self.name, &run.sites)
             },
         });
-        node.handle_host_status(host_status(self.is_disk_low));
+        node.update_host_status(host_status(self.is_disk_low));
         node.handle_lost_token_ranges(self.disk.gaps());
         self.machine = Some(Box::new(node));
         self.peer_addresses.clear();
@@ -225,7 +225,7 @@ impl Process {
     pub fn set_disk_low(&mut self, is_disk_low: bool) {
         self.is_disk_low = is_disk_low;
         if let Some(machine) = &mut self.machine {
-            machine.handle_host_status(host_status(is_disk_low));
+            machine.update_host_status(host_status(is_disk_low));
         }
     }
 

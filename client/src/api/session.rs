@@ -181,8 +181,8 @@ impl Session {
 
     /// Returns false if the session holds so many causal contexts for the key that a read must merge
     /// them before the next write.
-    pub(crate) fn has_room_for_write_context(&self, name: &BucketKey) -> bool {
-        self.lock_context_cache().has_room_for_write_context(name)
+    pub(crate) fn is_below_context_limit(&self, name: &BucketKey) -> bool {
+        self.lock_context_cache().is_below_context_limit(name)
     }
 
     /// Counts a write to this key as in progress, until the returned guard is dropped.
@@ -229,7 +229,7 @@ impl PendingWriteGuard {
     }
 
     /// Stops later writes from using the key's cached contexts, which do not cover the patch just written.
-    pub(crate) fn disable_contexts_for_writes(&self) {
+    pub(crate) fn mark_contexts_read_only(&self) {
         for observed in self.session.observed_contexts(&self.key) {
             self.session
                 .mark_context_unseen_by_app(&self.key, Some(observed.context.as_bytes()));

@@ -50,7 +50,7 @@ const CHUNKS_PER_READ_MAX: usize = 32;
 const GET_RESPONSES_PER_YIELD: usize = 32;
 /// The maximum number of groups in which the responses from one stream read are delivered. The task
 /// yields between groups, and in a busy program each yield adds delay.
-const RESPONSE_BATCHES_PER_READ_MAX: usize = 4;
+const YIELDS_PER_STREAM_READ_MAX: usize = 4;
 /// If requests are outstanding and nothing arrives for this long, the client probes the node.
 const LIVENESS_PROBE_AFTER: Duration = Duration::from_millis(200);
 /// A node that sends nothing for this long counts as dead. Even a busy node acknowledges the client's
@@ -402,8 +402,7 @@ type MatchedResponse = (oneshot::Sender<Frame>, Frame);
 /// Passes each response to its caller. Yields after each group of gets, so that their callers can send
 /// new requests, and the nodes work meanwhile. Writes would gain nothing, since they wait for disks.
 async fn deliver_responses(responses: Vec<MatchedResponse>) {
-    let group =
-        GET_RESPONSES_PER_YIELD.max(responses.len().div_ceil(RESPONSE_BATCHES_PER_READ_MAX));
+    let group = GET_RESPONSES_PER_YIELD.max(responses.len().div_ceil(YIELDS_PER_STREAM_READ_MAX));
     let mut gets = 0;
     for (sender, frame) in responses {
         if gets == group {
@@ -488,7 +487,7 @@ mod tests {
         );
         assert_eq!(
             dispatch_group_sizes(kind::GET_REPLY, 1_000),
-            [250; RESPONSE_BATCHES_PER_READ_MAX]
+            [250; YIELDS_PER_STREAM_READ_MAX]
         );
         assert_eq!(dispatch_group_sizes(kind::WRITE_REPLY, 1_000), [1_000]);
     }

@@ -24,7 +24,7 @@ use crate::policy::retry::RetryBudget;
 const BYTES_PER_PERMIT: usize = 32 << 10;
 /// An operation is admitted only if half its timeout, or at least this much, remains. A write that is sent
 /// just before its deadline would have an unknown outcome.
-const TIME_LEFT_TO_ADMIT_CAP: Duration = Duration::from_secs(2);
+const RESERVED_SEND_TIME_MAX: Duration = Duration::from_secs(2);
 /// The queue counts as stalled after this many consecutive checks without progress. Elapsed time would be
 /// misleading if the caller blocked its runtime, and has yet to process the responses that arrived.
 const CHECKS_UNTIL_STALLED: u32 = 4;
@@ -113,7 +113,7 @@ impl AdmissionQueue {
 
     async fn acquire_with_timeout(&self, count: u32, limit: Duration) -> Option<AdmissionPermit> {
         let began = Instant::now();
-        let reserve = (limit / 2).min(TIME_LEFT_TO_ADMIT_CAP);
+        let reserve = (limit / 2).min(RESERVED_SEND_TIME_MAX);
         let acquire = self.permits.clone().acquire_many_owned(count);
         let permits = timeout(limit.saturating_sub(reserve), acquire)
             .await

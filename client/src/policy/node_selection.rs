@@ -95,13 +95,13 @@ impl Candidate {
         self.unresponsive || slow < self.latency
     }
 
-    fn can_batch_with_unsent_requests(&self, fastest: Duration) -> bool {
+    fn can_join_send_batch(&self, fastest: Duration) -> bool {
         let latency_max = BATCHING_NODE_LATENCY_MAX.min(fastest * BATCHING_NODE_SLOWDOWN_MAX);
         (1..BATCHED_REQUESTS_MAX).contains(&self.unsent) && self.latency <= latency_max
     }
 
     /// Ranks a candidate by its health and by whether it is a replica; the lowest class is the best.
-    fn health_and_replica_rank(&self, fastest: Duration) -> u8 {
+    fn routing_rank(&self, fastest: Duration) -> u8 {
         let rank = match self.health {
             LinkHealth::Up if self.is_degraded(fastest) => 4,
             LinkHealth::Up => 0,
@@ -128,7 +128,7 @@ fn lowest_latency(candidates: &[Candidate]) -> Duration {
 
 /// True for a replica that is not down, unresponsive or slow: no other node can rank higher.
 pub(crate) fn is_healthy_replica(candidates: &[Candidate], at: usize) -> bool {
-    candidates[at].health_and_replica_rank(lowest_latency(candidates)) <= 1
+    candidates[at].routing_rank(lowest_latency(candidates)) <= 1
 }
 
 /// Returns the index of the best candidate, or `None` if there is none. `random` supplies 64 random bits.
@@ -138,7 +138,7 @@ pub(crate) fn pick_best_node(
     random: u64,
 ) -> Option<usize> {
     let fastest = lowest_latency(candidates);
-    let rank = |one: &Candidate| one.health_and_replica_rank(fastest);
+    let rank = |one: &Candidate| one.routing_rank(fastest);
     let best = candidates.iter().map(rank).min()?;
     let mut tied: SmallVec<[usize; 4]> = (0..candidates.len())
         .filter(|at| rank(&candidates[*at]) == best)
@@ -154,7 +154,7 @@ pub(crate) fn pick_best_node(
             _ => tied.first().copied(),
         },
         SelectionPolicy::LowestDelay | SelectionPolicy::Batched => {
-            let can_batch = |at: &usize| candidates[*at].can_batch_with_unsent_requests(fastest);
+            let can_batch = |at: &usize| candidates[*at].can_join_send_batch(fastest);
             if preference == SelectionPolicy::Batched
                 && let Some(open) = tied.iter().copied().find(can_batch)
             {

@@ -40,7 +40,7 @@ use crate::{
     profile::Profile,
     routing::{
         long_poll_failover::RecentlyFailedNodes,
-        routing_table::{RoutingTable, RoutingTarget, TimeAndRandomness},
+        routing_table::{NodeSelectionInputs, RoutingTable, RoutingTarget},
     },
     tls::Credentials,
     transport,
@@ -410,7 +410,7 @@ impl Pool {
         }
         let table = self.routing_table.load();
         let table = table.as_ref()?;
-        let inputs = TimeAndRandomness {
+        let inputs = NodeSelectionInputs {
             now: Instant::now(),
             random: splitmix64(self.next_rng_seed()),
         };

@@ -34,7 +34,7 @@ use quorate_wire::{
 const NODE_SPECIFIC_ERRORS_MAX: u32 = 3;
 /// The timeout sent to a node is shorter than the client's by at most this margin, so that the node's
 /// response arrives before the client times out.
-const NODE_TIMEOUT_REDUCTION_MAX: Duration = Duration::from_millis(100);
+const TIMEOUT_MARGIN_MAX: Duration = Duration::from_millis(100);
 /// How much longer than a get a query waits before it is hedged to a second node.
 const QUERY_HEDGE_DELAY: Duration = Duration::from_millis(250);
 /// The extra delay before retrying an `overloaded` error when the retry budget is empty. Failing the request
@@ -205,14 +205,14 @@ impl RetryState<'_> {
                 }
             };
             if let AttemptResult::Response(Response::Error(body)) = &mut outcome {
-                compat::infer_new_error_fields(body);
+                compat::upgrade_error_from_v0_4(body);
             }
             match outcome {
                 AttemptResult::Response(Response::Error(body)) if self.avoid_if_draining(&body) => {
                     self.last_node_error = Some(body);
                 }
                 AttemptResult::Response(Response::Error(body)) => {
-                    let Some(delay) = self.retry_delay_after_rejection(body) else {
+                    let Some(delay) = self.retry_delay_after_error(body) else {
                         return Err(self.final_error());
                     };
                     if !self.back_off(delay).await {
@@ -258,9 +258,7 @@ impl RetryState<'_> {
 
     fn choose_next_node(&self) -> Option<Arc<NodeLink>> {
         let preference = match self.idempotency {
-            Idempotency::Read if counts_toward_node_latency(self.request) => {
-                SelectionPolicy::Batched
-            }
+            Idempotency::Read if is_get_put_or_delete(self.request) => SelectionPolicy::Batched,
             Idempotency::Read => SelectionPolicy::LowestDelay,
             Idempotency::Idempotent | Idempotency::AtMostOnce => SelectionPolicy::First,
         };
@@ -288,7 +286,7 @@ impl RetryState<'_> {
     }
 
     /// Handles an error response. Returns the minimum delay before a retry, or `None` if the error is final.
-    fn retry_delay_after_rejection(&mut self, body: ErrorBody) -> Option<Duration> {
+    fn retry_delay_after_error(&mut self, body: ErrorBody) -> Option<Duration> {
         let policy = RetryDecision::for_error_code(body.code);
         if policy == RetryDecision::Never {
             self.queue.record_operation_served();
@@ -408,7 +406,7 @@ impl RetryState<'_> {
             return AttemptResult::NotSent("timed out before the request was sent".to_owned());
         }
         // Give the node a shorter timeout, so that its error arrives before the client times out.
-        let budget = left.saturating_sub((left / 20).min(NODE_TIMEOUT_REDUCTION_MAX));
+        let budget = left.saturating_sub((left / 20).min(TIMEOUT_MARGIN_MAX));
         set_timeout_and_retry_flags(self.request, budget, self.maybe_applied);
         let pending = match connection.send(self.request) {
             Ok(pending) => pending,
@@ -432,7 +430,7 @@ impl RetryState<'_> {
             pending,
             link: link.clone(),
             started,
-            in_flight: counts_toward_node_latency(self.request)
+            in_flight: is_get_put_or_delete(self.request)
                 .then(|| link.track_in_flight_request(started)),
         };
         self.wait_or_hedge(attempt).await
@@ -595,7 +593,7 @@ async fn race_hedged_attempts(
 
 /// True for requests whose latency reflects the speed of the node that was asked. Requests that
 /// involve all nodes do not: they wait for the slowest node.
-const fn counts_toward_node_latency(request: &Request) -> bool {
+const fn is_get_put_or_delete(request: &Request) -> bool {
     matches!(
         request,
         Request::Get(_) | Request::Put(_) | Request::Delete(_)

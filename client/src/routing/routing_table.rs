@@ -118,7 +118,7 @@ impl RoutingTable {
         route: RoutingTarget<'_>,
         preference: SelectionPolicy,
         tried: &[Arc<NodeLink>],
-        inputs: TimeAndRandomness,
+        inputs: NodeSelectionInputs,
     ) -> Option<&'a Arc<NodeLink>> {
         let mut eligible = CandidateNodes::default();
         let untried = |link: &&Arc<NodeLink>| !tried.iter().any(|tried| Arc::ptr_eq(tried, link));
@@ -166,7 +166,7 @@ impl RoutingTable {
 
 /// The changing inputs for choosing a node: the current time and a random number.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct TimeAndRandomness {
+pub(crate) struct NodeSelectionInputs {
     pub(crate) now: Instant,
     pub(crate) random: u64,
 }
@@ -219,8 +219,8 @@ mod tests {
         Ring::initial(members, PartitionCount::new(64).unwrap(), 7, 3).unwrap()
     }
 
-    fn inputs(random: u64) -> TimeAndRandomness {
-        TimeAndRandomness {
+    fn inputs(random: u64) -> NodeSelectionInputs {
+        NodeSelectionInputs {
             now: Instant::now(),
             random: splitmix64(random),
         }

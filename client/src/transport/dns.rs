@@ -132,7 +132,7 @@ impl Resolver {
     /// # Errors
     ///
     /// If the lookup fails and no address is cached.
-    pub async fn until_resolved(&self, name: &str) -> Result<(), DnsFailure> {
+    pub async fn wait_for_address(&self, name: &str) -> Result<(), DnsFailure> {
         let resolution = self.resolve(name).await;
         let failure = resolution
             .failure
@@ -302,7 +302,7 @@ mod tests {
     async fn failed_dns_lookup_falls_back_to_cached_address() {
         let resolver = Resolver::new(|_| Err(io::Error::other("down")));
         let failure = DnsFailure::Failed("down".to_owned());
-        assert_eq!(resolver.until_resolved("other:1").await, Err(failure));
+        assert_eq!(resolver.wait_for_address("other:1").await, Err(failure));
         resolver.add_fallback_address(NAME, address(1));
         for name in [NAME, "10.0.0.1:7400"] {
             assert_eq!(resolver.resolve(name).await.addresses, [address(1)]);

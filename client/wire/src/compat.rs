@@ -43,14 +43,14 @@ fn find_cause_by_phrase<T: Copy>(phrases: &[(&str, T)], text: &str) -> Option<T>
 }
 
 /// Removes the fields that release 0.4.0 does not know.
-pub fn strip_new_error_fields(error: &mut ErrorBody) {
+pub fn downgrade_error_for_v0_4(error: &mut ErrorBody) {
     error.cause = None;
     error.problem = None;
     error.advice = None;
 }
 
 /// Derives the cause, problem and advice from the message, if a received error has none of them.
-pub fn infer_new_error_fields(error: &mut ErrorBody) {
+pub fn upgrade_error_from_v0_4(error: &mut ErrorBody) {
     if error.cause.is_some() || error.problem.is_some() || error.advice.is_some() {
         return;
     }
@@ -112,9 +112,9 @@ mod tests {
                 .with_cause(Cause::Quorum),
         ] {
             let mut received = sent.clone();
-            strip_new_error_fields(&mut received);
+            downgrade_error_for_v0_4(&mut received);
             assert_eq!(received, ErrorBody::new(sent.code, &sent.message));
-            infer_new_error_fields(&mut received);
+            upgrade_error_from_v0_4(&mut received);
             assert_eq!(received, sent);
         }
     }
@@ -124,7 +124,7 @@ mod tests {
         let sent =
             ErrorBody::new(ErrorCode::Conflict, "it was cancelled by its client").not_applied();
         let mut received = sent.clone();
-        infer_new_error_fields(&mut received);
+        upgrade_error_from_v0_4(&mut received);
         assert_eq!(received, sent);
     }
 

@@ -367,12 +367,12 @@ impl FrameReader {
     }
 
     /// Raises the body size limit to that for responses, once the stream is known to come from a node.
-    pub const fn raise_limit_for_responses(&mut self) {
+    pub const fn allow_large_frames(&mut self) {
         self.body_max = RESPONSE_BYTES_MAX;
     }
 
     /// Raises the size limit of restore requests to that of responses, for a client that may send them.
-    pub const fn raise_limit_for_restores(&mut self) {
+    pub const fn allow_large_restores(&mut self) {
         self.allows_restores = true;
     }
 

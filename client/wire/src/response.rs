@@ -560,7 +560,7 @@ pub struct ClusterStatus {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub departed: Vec<NodeStatus>,
     /// The cluster version, which `quorate cluster finalize` raises.
-    #[serde(default, skip_serializing_if = "is_first_version")]
+    #[serde(default, skip_serializing_if = "is_cluster_v1")]
     pub cluster_version: ClusterVersion,
 }
 
@@ -568,7 +568,7 @@ pub struct ClusterStatus {
     clippy::trivially_copy_pass_by_ref,
     reason = "serde passes a reference"
 )]
-fn is_first_version(version: &ClusterVersion) -> bool {
+fn is_cluster_v1(version: &ClusterVersion) -> bool {
     *version == ClusterVersion::V1
 }
 

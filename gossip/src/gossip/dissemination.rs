@@ -24,7 +24,7 @@ impl Gossip {
     /// Applies an update that a third member has relayed. A report that a recently active member is down only
     /// marks that member as suspect, so that it has time to refute. This matters when a network partition
     /// heals, because each side then reports the other side as down.
-    pub(super) fn apply_relayed_update(&mut self, now: Instant, mut update: MemberUpdate) {
+    pub(super) fn apply_third_party_update(&mut self, now: Instant, mut update: MemberUpdate) {
         let suspicion = self.suspicion_timeout();
         let is_recently_alive = |row: &MemberEntry| {
             row.update.state != MemberState::Down
@@ -137,7 +137,7 @@ impl Gossip {
     }
 
     /// Sends the next range of the membership table to a random neighbour that is not down.
-    pub(super) fn push_membership_range(&mut self, now: Instant) {
+    pub(super) fn start_membership_sync(&mut self, now: Instant) {
         let pause = if self.is_sync_acked {
             self.config.sync_interval
         } else {
@@ -150,7 +150,7 @@ impl Gossip {
         }
         let to = live[self.sync_rng.random_range(0..live.len())];
         let first = self.sync_cursor;
-        let (last, next) = self.membership_range_end(first);
+        let (last, next) = self.sync_page_bounds(first);
         self.sync_cursor = next;
         self.is_sync_acked = false;
         let range = self.members.range(first..=last);
@@ -160,7 +160,7 @@ impl Gossip {
     }
 
     /// Returns the last member of the sync range that starts at `first`, and the start of the next range.
-    fn membership_range_end(&self, first: NodeId) -> (NodeId, NodeId) {
+    fn sync_page_bounds(&self, first: NodeId) -> (NodeId, NodeId) {
         let mut rest = self.members.range(first..).skip(SYNC_UPDATES_MAX - 1);
         let last = rest.next().map(|(node, _)| *node);
         match (last, rest.next()) {

@@ -151,7 +151,7 @@ impl Cluster {
                 gossip,
                 options.me,
                 process_id,
-                config.members_of_both_rings(),
+                config.members_of_either_ring(),
                 seed,
                 now.mono,
             ),
@@ -185,7 +185,7 @@ impl Cluster {
 
     /// Updates gossip's list of the members in other sites.
     fn update_remote_site_members(&mut self) {
-        let mut distant = self.config.members_of_both_rings();
+        let mut distant = self.config.members_of_either_ring();
         distant.retain(|node| self.is_in_remote_site(*node));
         self.gossip.set_remote_site_members(distant);
     }
@@ -232,7 +232,7 @@ impl Cluster {
 
     /// True if a majority of this site's members satisfy `counts`. Always false unless the ring has several
     /// sites and this one is large enough to operate alone (`AUTONOMOUS_SITE_MEMBERS_MIN`).
-    pub(crate) fn is_majority_of_site(&self, counts: impl Fn(NodeId) -> bool) -> bool {
+    pub(crate) fn has_local_site_majority(&self, counts: impl Fn(NodeId) -> bool) -> bool {
         let members = self
             .ring
             .members_in_site(self.own_site())
@@ -333,7 +333,7 @@ impl Cluster {
             Lifecycle::Serving | Lifecycle::ServingSite | Lifecycle::Isolated => true,
             Lifecycle::Unregistered | Lifecycle::Quarantining => false,
             Lifecycle::Rebuilding => {
-                let directory = self.config.member_data_dir_id(self.me);
+                let directory = self.config.voter_data_dir_id(self.me);
                 directory.is_none_or(|directory| directory == NodeUuid::NONE)
             }
         }
@@ -341,12 +341,10 @@ impl Cluster {
 
     /// True if this node's data directory may lack records that the node has acknowledged.
     pub(crate) fn must_rebuild_local_data(&self, identity: &Identity) -> bool {
-        match self.config.member_data_dir_id(self.me) {
+        match self.config.voter_data_dir_id(self.me) {
             // A node that is joining the ring fetches all its records anyway, so earlier losses do
             // not matter.
-            None if self.config.data_dir_id_for_strong_keys(self.me) == Some(identity.uuid) => {
-                false
-            }
+            None if self.config.acceptor_data_dir_id(self.me) == Some(identity.uuid) => false,
             // This is the only member, so no other node has records that it lacks.
             Some(_) if self.config.voters.len() == 1 => false,
             Some(directory) if directory != NodeUuid::ANY => directory != identity.uuid,
@@ -403,7 +401,7 @@ impl Cluster {
     pub(crate) fn reaches_majority(&self) -> bool {
         let unreachable: Vec<NodeId> = self.unreachable_members().collect();
         2 * unreachable.len() < self.ring.members().len()
-            || self.is_majority_of_site(|node| !unreachable.contains(&node))
+            || self.has_local_site_majority(|node| !unreachable.contains(&node))
     }
 
     /// Returns the advice for the user that is appended to an error message about unreachable nodes.

@@ -93,7 +93,7 @@ impl Node {
         shared.cluster.connect_to_members(&mut shared.out);
         components
             .directory
-            .accept_if_enough_confirmations(&mut shared.cx());
+            .update_registration_state(&mut shared.cx());
         shared.cx().renew_timestamp_lease();
         components.drain_queues(&mut shared);
         Ok(Self { shared, components })
@@ -213,14 +213,14 @@ impl Node {
     }
 
     /// Passes in facts that only the server can observe, such as free disk space.
-    pub fn handle_host_status(&mut self, host_status: HostStatus) {
+    pub fn update_host_status(&mut self, host_status: HostStatus) {
         let SharedState { cluster, out, .. } = &mut self.shared;
         cluster.set_host_status(out, host_status);
     }
 
     /// Replaces the health conditions that only the server can observe: those of the disk and the
     /// certificates.
-    pub fn handle_host_health(&mut self, now: ClockReading, conditions: Vec<NodeCondition>) {
+    pub fn update_host_health(&mut self, now: ClockReading, conditions: Vec<NodeCondition>) {
         let cluster = &mut self.shared.cluster;
         cluster.now = now;
         let before = cluster.ring_change_blocker(cluster.me);
@@ -240,7 +240,7 @@ impl Node {
     /// Returns the number of the latest compaction request, once the scrub that precedes the compaction
     /// has ended and the store may begin to compact.
     #[must_use]
-    pub fn due_compaction_request(&self) -> Option<u64> {
+    pub fn runnable_compaction_number(&self) -> Option<u64> {
         let requested = self.components.compaction_requested;
         (self
             .components
@@ -251,13 +251,13 @@ impl Node {
     }
 
     /// Sets this node's own address and the known nodes outside the ring. Call it at startup.
-    pub fn handle_known_members(&mut self, known: &MembersKnownAtStartup) {
+    pub fn init_known_members(&mut self, known: &MembersKnownAtStartup) {
         let SharedState { cluster, out, .. } = &mut self.shared;
         cluster.add_known_members(out, known);
         if let Some(incarnations) = &known.incarnations {
             self.components
                 .directory
-                .decode_peer_incarnations(incarnations);
+                .restore_peer_incarnations(incarnations);
         }
         self.components.drain_queues(&mut self.shared);
         let SharedState { cluster, out, .. } = &mut self.shared;
@@ -281,7 +281,7 @@ impl Node {
             return;
         }
         cluster.merge_members(out, &response.members);
-        self.components.agreement.learn_encoded_config(
+        self.components.agreement.decode_and_persist_config(
             &mut self.shared.cx(),
             &mut self.components.directory,
             &response.config,
@@ -290,7 +290,7 @@ impl Node {
     }
 
     /// Records that a process at `address` has connected as `peer`, and no other process responds as `peer`.
-    pub fn handle_new_peer_process(&mut self, now: ClockReading, peer: NodeId, address: &str) {
+    pub fn confirm_peer_address(&mut self, now: ClockReading, peer: NodeId, address: &str) {
         let SharedState { cluster, out, .. } = &mut self.shared;
         cluster.now = now;
         cluster.override_cloned_node_address(out, peer, address);

@@ -60,7 +60,7 @@ use self::{
     expiry::expire,
     hint_index::HintIndex,
     io_batch_state::{BatchedRead, JobGroupIo},
-    key_job::{ActiveKey, AwaitedStoreWrite, CoalescedWriteNeeds, StoreWritePurpose},
+    key_job::{ActiveKey, AwaitedStoreWrite, NextStoreWriteFlags, StoreWritePurpose},
     local_record::encode_record,
 };
 use crate::{
@@ -343,7 +343,7 @@ impl Replica {
     }
 
     /// Returns the number of keys with work in progress, and the bytes of uncompleted store writes.
-    pub(crate) fn active_key_count_and_bytes(&self) -> (usize, usize) {
+    pub(crate) fn active_keys_and_write_bytes(&self) -> (usize, usize) {
         (self.active_keys.len(), self.pending_write_bytes)
     }
 
@@ -514,7 +514,7 @@ impl Replica {
 
     /// Puts `entry` back among the active keys if it still has jobs or writes in progress. Otherwise
     /// moves its record to the cache, unless the record may lack writes (is suspect).
-    fn keep_key_active_or_cache(&mut self, location: Location, entry: Box<ActiveKey>) {
+    fn release_key_if_idle(&mut self, location: Location, entry: Box<ActiveKey>) {
         if entry.is_reading || !entry.queue.is_empty() || !entry.writes.is_empty() {
             self.active_keys.insert(location, entry);
             return;
@@ -550,7 +550,7 @@ impl Replica {
     ) {
         self.queued_bytes -= std::mem::take(&mut entry.queued_bytes);
         let mut callers = SmallVec::new();
-        let mut next = CoalescedWriteNeeds::default();
+        let mut next = NextStoreWriteFlags::default();
         while let Some((caller, job)) = entry.queue.pop_front().or_else(|| new.take()) {
             entry.skips_cache |= matches!(
                 caller,
@@ -600,7 +600,7 @@ impl Replica {
             && let LocalRecord::Present(stored) = &entry.latest
         {
             if stored.record.suspect {
-                self.corruptions.on_incomplete_overwrite(&location);
+                self.corruptions.mark_record_overwritten(&location);
             } else {
                 self.corruptions.on_record_repaired(&location);
             }
@@ -610,12 +610,12 @@ impl Replica {
                 io_ids,
                 &mut entry,
                 &location,
-                sync.then(hint_index::write_forcing_fsync),
+                sync.then(hint_index::fsync_barrier_write),
                 callers,
             );
         }
         self.reserve_more_actor_epochs(io_ids);
-        self.keep_key_active_or_cache(location, entry);
+        self.release_key_if_idle(location, entry);
     }
 
     /// Runs one job on a record in memory, and returns which write its result has to wait for.
@@ -626,7 +626,7 @@ impl Replica {
         location: &Location,
         caller: JobRequester,
         job: Job,
-        next: &mut CoalescedWriteNeeds,
+        next: &mut NextStoreWriteFlags,
     ) -> AwaitedStoreWrite {
         let is_idle = !next.changed && entry.writes.is_empty();
         match job {
@@ -653,7 +653,7 @@ impl Replica {
             Job::MergeSynced(merge) => {
                 let waits = self.apply_merge(entry, location, caller, merge);
                 let present = entry.latest.version_set().is_some();
-                self.make_merge_await_fsync(waits, present, &mut next.must_sync)
+                self.make_job_await_fsync(waits, present, &mut next.must_sync)
             }
             Job::Coordinate(intent) => self.run_client_write_job(entry, location, caller, *intent),
             Job::Expire { before_ms } => expire(entry, location, before_ms),
@@ -684,7 +684,7 @@ impl Replica {
                     waits @ (AwaitedStoreWrite::ForNextWrite
                     | AwaitedStoreWrite::ForPendingWrites
                     | AwaitedStoreWrite::ForVote(..)) => {
-                        self.make_merge_await_fsync(waits, true, &mut next.must_sync)
+                        self.make_job_await_fsync(waits, true, &mut next.must_sync)
                     }
                 }
             }

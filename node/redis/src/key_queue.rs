@@ -67,7 +67,7 @@ pub struct AtomicCommandGroup<W> {
 
 /// Why a script or transaction was rolled back and deferred.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ScriptDeferReason {
+pub enum DeferralReason {
     /// The [deadline](CommandEnv::deadline) has passed.
     Time,
     /// The memory for replies of this many bytes could not be reserved.
@@ -76,7 +76,7 @@ pub enum ScriptDeferReason {
 
 /// The result of [`KeyQueue::advance`]: the next request to send, and the finished commands.
 #[derive(Debug)]
-pub struct NextRequestAndReplies<W> {
+pub struct KeyQueueOutput<W> {
     /// The next read or write to send to the Quorate node; pass the response to
     /// [`KeyQueue::advance`]. `None` if no command waits, so the queue can be dropped.
     pub request: Option<Request>,
@@ -128,7 +128,7 @@ pub struct KeyQueue<W> {
     /// Reserves memory for a recipient's replies. Returns false if not enough is available.
     reserve: fn(&mut W, usize) -> bool,
     /// Why the current submission was deferred, if it was.
-    defer_reason: Option<ScriptDeferReason>,
+    defer_reason: Option<DeferralReason>,
 }
 
 impl<W> KeyQueue<W> {
@@ -161,7 +161,7 @@ impl<W> KeyQueue<W> {
     /// Returns the recipient and the reason, if the last [`advance`](Self::advance) deferred a submission.
     /// The pending request is then a read for that submission alone, so an error response fails only that
     /// submission.
-    pub fn deferred_submission(&mut self) -> Option<(&mut W, ScriptDeferReason)> {
+    pub fn take_deferred_job(&mut self) -> Option<(&mut W, DeferralReason)> {
         let (Some(reason), QueuePhase::Reading(jobs)) = (self.defer_reason.take(), &mut self.phase)
         else {
             return None;
@@ -193,7 +193,7 @@ impl<W> KeyQueue<W> {
     /// Returns true if [`advance`](Self::advance) with this response is cheap enough to run on a
     /// thread that serves requests.
     #[must_use]
-    pub fn is_advance_cheap(&self, response: Option<&Response>) -> bool {
+    pub fn can_advance_inline(&self, response: Option<&Response>) -> bool {
         let mut bytes = self.value_bytes;
         let mut active = &[][..];
         match (&self.phase, response) {
@@ -220,10 +220,10 @@ impl<W> KeyQueue<W> {
         &mut self,
         response: Option<Response>,
         env: &mut CommandEnv,
-    ) -> NextRequestAndReplies<W> {
+    ) -> KeyQueueOutput<W> {
         let mut done = Vec::new();
         let mut request =
-            response.and_then(|response| self.on_read_or_write_response(response, env, &mut done));
+            response.and_then(|response| self.on_node_response(response, env, &mut done));
         while request.is_none() && !self.waiting.is_empty() {
             let max = if self.unbatched_left == 0 {
                 BATCH_JOBS_MAX
@@ -231,13 +231,13 @@ impl<W> KeyQueue<W> {
                 1
             };
             self.unbatched_left = self.unbatched_left.saturating_sub(1);
-            let count = self.next_batch_len().min(max);
+            let count = self.batchable_job_count().min(max);
             let jobs = self.waiting.drain(..count).collect();
             self.conflicts = 0;
             self.first_conflict_ms = None;
             request = self.start_batch(jobs, env, &mut done);
         }
-        NextRequestAndReplies { request, done }
+        KeyQueueOutput { request, done }
     }
 
     /// Returns the number of consecutive write conflicts of the current batch.
@@ -272,13 +272,13 @@ impl<W> KeyQueue<W> {
             return Some(self.start_read(jobs));
         }
         let message = "TRYAGAIN other writers kept changing the key; nothing was applied";
-        fail_submissions(jobs, &Reply::Error(message.to_owned()), done);
+        fail_command_groups(jobs, &Reply::Error(message.to_owned()), done);
         None
     }
 
     /// Returns how many waiting submissions can form the next batch. Counter increments are batched only with
     /// each other, because a counter cannot be overwritten. A causal put is never batched.
-    fn next_batch_len(&mut self) -> usize {
+    fn batchable_job_count(&mut self) -> usize {
         let jobs = &*self.waiting.make_contiguous();
         let batchable = jobs
             .iter()
@@ -328,7 +328,7 @@ impl<W> KeyQueue<W> {
         }
         let watched = jobs.iter().any(|job| job.watched_version.is_some());
         if let Some(base) = self.cached.take() {
-            return self.apply_commands_to_state(jobs, base, env, false, done);
+            return self.execute_command_batch(jobs, base, env, false, done);
         }
         if matches!(self.mode, Mode::Strong | Mode::Counter) && !watched {
             if let Some(amounts) = amounts_if_all_increments(&jobs) {
@@ -336,7 +336,7 @@ impl<W> KeyQueue<W> {
             }
             let first = jobs.first().and_then(|job| job.steps.first());
             if first.is_some_and(|step| step.effect == EffectOnValue::Replaces) {
-                return self.apply_commands_to_state(
+                return self.execute_command_batch(
                     jobs,
                     StateBeforeBatch::default(),
                     env,
@@ -383,7 +383,7 @@ impl<W> KeyQueue<W> {
     /// Applies the queued commands to the key state `base`, and returns the request that writes the
     /// result. If they change nothing and `base` is only cached, returns a read instead, because the
     /// cache may be stale.
-    fn apply_commands_to_state(
+    fn execute_command_batch(
         &mut self,
         mut jobs: Vec<AtomicCommandGroup<W>>,
         base: StateBeforeBatch,
@@ -518,7 +518,7 @@ impl<W> KeyQueue<W> {
         write
     }
 
-    fn on_read_or_write_response(
+    fn on_node_response(
         &mut self,
         response: Response,
         env: &mut CommandEnv,
@@ -528,15 +528,15 @@ impl<W> KeyQueue<W> {
         match (phase, response) {
             (QueuePhase::Reading(jobs), Response::Got(reply)) => {
                 let base = self.key_state_from_read(reply);
-                return self.apply_commands_to_state(jobs, base, env, true, done);
+                return self.execute_command_batch(jobs, base, env, true, done);
             }
             // `HSET` needs the document only to count new fields, so it proceeds even if the read failed.
             (QueuePhase::Reading(jobs), Response::Error(error))
                 if self.mode == Mode::Document && error.code == ErrorCode::Unavailable =>
             {
                 let (patches, others) = jobs.into_iter().partition(only_sets_hash_fields);
-                fail_submissions(others, &error_reply(&error), done);
-                return self.apply_commands_to_state(
+                fail_command_groups(others, &error_reply(&error), done);
+                return self.execute_command_batch(
                     patches,
                     StateBeforeBatch::default(),
                     env,
@@ -588,7 +588,7 @@ impl<W> KeyQueue<W> {
                 | QueuePhase::CausalPutting(jobs)
                 | QueuePhase::Incrementing(jobs, _),
                 Response::Error(error),
-            ) => fail_submissions(jobs, &error_reply(&error), done),
+            ) => fail_command_groups(jobs, &error_reply(&error), done),
             (
                 QueuePhase::Reading(jobs)
                 | QueuePhase::Writing(jobs, ..)
@@ -596,7 +596,7 @@ impl<W> KeyQueue<W> {
                 | QueuePhase::Incrementing(jobs, _),
                 _,
             ) => {
-                fail_submissions(
+                fail_command_groups(
                     jobs,
                     &Reply::error("unexpected response from the node"),
                     done,
@@ -655,7 +655,7 @@ pub fn run_atomically(
     entry: &mut KeyState,
     env: &mut CommandEnv,
     reserve: impl FnOnce(usize) -> bool,
-) -> Result<CommandReplies, ScriptDeferReason> {
+) -> Result<CommandReplies, DeferralReason> {
     let before = steps.iter().any(|step| step.writes).then(|| entry.clone());
     let mut replies = Vec::with_capacity(steps.len());
     let mut bytes = 0;
@@ -670,7 +670,7 @@ pub fn run_atomically(
         replies.push(reply);
     }
     let undone = if env.is_past_deadline() {
-        Err(ScriptDeferReason::Time)
+        Err(DeferralReason::Time)
     } else if is_too_large(bytes) {
         let max = REPLIES_BYTES_MAX >> 20;
         Ok(Err(Reply::error(&format!(
@@ -679,7 +679,7 @@ pub fn run_atomically(
     } else if reserve(bytes) {
         return Ok(Ok(Some(replies)));
     } else {
-        Err(ScriptDeferReason::Memory(bytes))
+        Err(DeferralReason::Memory(bytes))
     };
     if let Some(before) = before {
         *entry = before;
@@ -760,7 +760,7 @@ fn reply_to_all<W>(
 
 /// Fails these commands and transactions with `error`. Those that only read never get the error
 /// `WITHOUT_SAMPLES` (outcome unknown), because they have changed nothing.
-fn fail_submissions<W>(
+fn fail_command_groups<W>(
     jobs: Vec<AtomicCommandGroup<W>>,
     error: &Reply,
     done: &mut Vec<(W, CommandReplies)>,

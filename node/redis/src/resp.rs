@@ -71,7 +71,7 @@ impl Parser {
 
     /// Returns how many more bytes are needed to complete the current argument.
     #[must_use]
-    pub fn argument_bytes_missing(&self) -> usize {
+    pub fn bytes_to_finish_argument(&self) -> usize {
         let whole = self.bulk_length.map_or(0, |length| length + 2);
         whole.saturating_sub(self.buffer.len())
     }

@@ -19,7 +19,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 pub use self::limits::MEMORY_BYTES_MAX;
-use self::{limits::ScriptResourceMeter, redis_call::ScriptKeyState, sandbox::ScriptOutcome};
+use self::{limits::ScriptResourceMeter, redis_call::RedisCallContext, sandbox::ScriptOutcome};
 use crate::{
     commands::{CommandEnv, ExecutionDeadline},
     resp::Reply,
@@ -184,7 +184,7 @@ impl ScriptCall {
         let mut own_env = CommandEnv::new(env.random());
         own_env.time_ms = env.time_ms;
         own_env.ttl_ms = env.ttl_ms;
-        let access = ScriptKeyState::new(self.keys.first(), entry, own_env, self.may_write());
+        let access = RedisCallContext::new(self.keys.first(), entry, own_env, self.may_write());
         let deadline = env.deadline.clone();
         let is_late = move || {
             is_late()

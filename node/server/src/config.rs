@@ -574,7 +574,7 @@ impl NodeConfig {
     }
 
     /// Checks a configuration without `members`: it needs an address that other nodes can use.
-    fn check_address_if_no_members(&self, problems: &mut Vec<String>) {
+    fn check_config_without_members(&self, problems: &mut Vec<String>) {
         let listen = self.listen.parse::<SocketAddr>();
         let everywhere = listen.is_ok_and(|address| address.ip().is_unspecified());
         if everywhere && self.advertise.is_none() {
@@ -595,7 +595,7 @@ impl NodeConfig {
 
     fn check_members(&self, problems: &mut Vec<String>) {
         if self.members.is_empty() {
-            return self.check_address_if_no_members(problems);
+            return self.check_config_without_members(problems);
         }
         if self.bootstrap {
             let text = "[[members]] lists the initial members of a new cluster and cannot be \

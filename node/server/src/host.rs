@@ -120,7 +120,7 @@ pub(super) struct Host {
     pub(super) cluster: u128,
     pub(super) name: String,
     pub(super) site: String,
-    disk: DiskCheckInputs,
+    disk: DiskMonitor,
     dialler: PeerLinkFactory,
     broadcast_handler: redis_broadcast::BroadcastHandler,
     op_ids: op_ids::WriterIdPool,
@@ -179,7 +179,7 @@ pub(super) struct HostDependencies {
     pub(super) cluster: u128,
     pub(super) name: String,
     pub(super) site: String,
-    pub(super) disk: DiskCheckInputs,
+    pub(super) disk: DiskMonitor,
 }
 
 /// The credentials and hello with which this node opens links (outgoing connections) to peers.
@@ -214,7 +214,7 @@ impl PeerLinkFactory {
 }
 
 /// The data directory, its minimum free space in bytes, and the watchdogs that detect a hung disk.
-pub(super) struct DiskCheckInputs {
+pub(super) struct DiskMonitor {
     pub(super) dir: PathBuf,
     pub(super) free_min: u64,
     /// Wakes the health monitor after each check of the disk.
@@ -344,11 +344,11 @@ impl Host {
         result
     }
 
-    fn deliver_response(&self, request: OpenRequest, mut response: Response, now: Instant) {
+    fn finish_client_request(&self, request: OpenRequest, mut response: Response, now: Instant) {
         let op = request.op;
         let took = now.since(request.started);
         if let Some(scope) = &request.scope {
-            scope.remove_forbidden_parts(&self.access_table(), &mut response);
+            scope.remove_forbidden_buckets(&self.access_table(), &mut response);
         }
         if let Some(entry) = request.audit {
             entry.log_response(&response);
@@ -408,7 +408,7 @@ impl Host {
     }
 
     fn on_store_completions(&self, completions: impl Iterator<Item = Completion>) {
-        self.feed_node_in_batches(completions, |inner, now, completion| {
+        self.apply_inputs_in_batches(completions, |inner, now, completion| {
             match completion {
                 Completion::Read { .. } | Completion::ReadMany { .. } => inner.reads_in_flight -= 1,
                 Completion::Scanned { .. } => {
@@ -583,7 +583,7 @@ impl Host {
 
     /// Reschedules the timer task if its timeout is obsolete, for example after a probe's response, to avoid
     /// a useless wake-up. Calling this after every request would cost more than it saves.
-    pub(super) fn postpone_timer(&self) {
+    pub(super) fn rearm_timer_if_early(&self) {
         let inner = self.lock_state();
         if inner.timer_deadline < inner.node.poll_timeout() {
             self.timer_changed.notify_one();
@@ -653,10 +653,10 @@ impl Host {
     }
 
     /// Starts a compaction if one is due, and returns the state of the disk. Blocks while the disk hangs.
-    pub(super) fn poll_disk_and_compact(&self) -> DiskCheckResult {
+    pub(super) fn run_disk_maintenance(&self) -> DiskCheckResult {
         let inner = self.lock_state();
         let store = inner.store.reader().clone();
-        let compaction = inner.node.due_compaction_request();
+        let compaction = inner.node.runnable_compaction_number();
         drop(inner);
         // A read or a compaction can fail the store while the node has nothing to commit.
         if let Some(reason) = store.fatal_error() {
@@ -708,7 +708,7 @@ impl Host {
             inner
                 .node
                 .handle_lost_token_ranges(inner.store.reader().lost_token_ranges());
-            inner.node.handle_host_status(HostStatus {
+            inner.node.update_host_status(HostStatus {
                 compaction: disk.compaction.clone(),
                 corruption_findings: disk.evidence.findings,
                 credentials: in_use,
@@ -763,7 +763,7 @@ impl Host {
     /// Begins a graceful stop: health checks report "not ready" from now on. Returns the instant from
     /// which the node rejects new requests.
     pub(super) fn begin_graceful_stop(&self) -> tokio::time::Instant {
-        self.drain_and_bypass_inbox();
+        self.close_and_drain_inbox();
         let rejects_at = self.drive_node(|inner, now| inner.node.shut_down(now));
         self.clock.to_tokio_instant(rejects_at)
     }

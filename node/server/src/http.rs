@@ -53,7 +53,7 @@ use tokio::{net::TcpListener, sync::watch};
 
 pub(super) use self::shared_state::{HttpFrontend, HttpSettings};
 use self::{
-    error::{HttpError, UnauditedErrorMarker, UncountedErrorMarker},
+    error::{CountAsErrorMarker, HttpError, NeedsAuditLogMarker},
     shared_state::HttpState,
     url_params::KeyPath,
 };
@@ -280,12 +280,12 @@ async fn check_request_middleware(
         return rejection.into_response();
     }
     if web.host.tracer.is_some()
-        && let Some(parent) = traces::parent_in(request.headers())
+        && let Some(parent) = traces::parse_traceparent(request.headers())
     {
-        let work = web.run_while_token_valid(&handle, request, next);
+        let work = web.run_until_token_invalid(&handle, request, next);
         return Box::pin(traces::with_parent_span(parent, work)).await;
     }
-    web.run_while_token_valid(&handle, request, next).await
+    web.run_until_token_invalid(&handle, request, next).await
 }
 
 /// Adds the cluster's time, the site and security headers to every response. While the node drains, also
@@ -304,7 +304,7 @@ async fn add_common_headers(State(web): HttpState, request: Request, next: Next)
         Some(response) => response,
         None => next.run(request).await,
     };
-    if let Some(UnauditedErrorMarker(why)) = response.extensions().get() {
+    if let Some(NeedsAuditLogMarker(why)) = response.extensions().get() {
         let token = authorization
             .as_ref()
             .and_then(|given| Some(given.to_str().ok()?.split_once(' ')?.1));
@@ -315,11 +315,7 @@ async fn add_common_headers(State(web): HttpState, request: Request, next: Next)
     web.host
         .metrics
         .count_http_response(response.status().as_u16());
-    if response
-        .extensions()
-        .get::<UncountedErrorMarker>()
-        .is_some()
-    {
+    if response.extensions().get::<CountAsErrorMarker>().is_some() {
         web.host
             .metrics
             .load

@@ -32,7 +32,7 @@ pub(crate) enum ClusterCommand {
     Access(access::AccessCommand),
     /// Show the state of the cluster, and check whether nodes can be stopped safely.
     #[command(subcommand)]
-    Cluster(HealthCommand),
+    Cluster(ClusterSubcommand),
     /// Show the state of every node; short for `cluster status`.
     #[command(hide = true, alias = "nodes")]
     Status(status::StatusArgs),
@@ -42,7 +42,7 @@ pub(crate) enum ClusterCommand {
 }
 
 #[derive(Debug, clap::Subcommand)]
-pub(crate) enum HealthCommand {
+pub(crate) enum ClusterSubcommand {
     /// Show the state of every node.
     #[command(after_help = examples(&["cluster status", "cluster status --watch"]))]
     Status(status::StatusArgs),
@@ -123,14 +123,14 @@ impl ClusterCommand {
             Self::Access(access) => access.run(client, out).await,
             Self::Bucket(bucket) => bucket.run(client, out).await,
             Self::Index(index) => index.run(client, timeout, out).await,
-            Self::Status(status) | Self::Cluster(HealthCommand::Status(status)) => {
+            Self::Status(status) | Self::Cluster(ClusterSubcommand::Status(status)) => {
                 status.run(client, out).await
             }
-            Self::Cluster(HealthCommand::Check(check)) => check.run(client, out).await,
-            Self::Cluster(HealthCommand::Finalize { yes }) => {
+            Self::Cluster(ClusterSubcommand::Check(check)) => check.run(client, out).await,
+            Self::Cluster(ClusterSubcommand::Finalize { yes }) => {
                 finalize_upgrade::run(client, *yes, out).await
             }
-            Self::Cluster(HealthCommand::WaitConverged) => {
+            Self::Cluster(ClusterSubcommand::WaitConverged) => {
                 repair::wait_converged(client, timeout, out).await
             }
             Self::Ring(ring) => ring.run(client, timeout, out).await,

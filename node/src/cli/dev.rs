@@ -99,7 +99,7 @@ impl DevArgs {
             Some(DevCommand::Add { site }) => self.add_node(site.as_deref(), format).await,
             Some(DevCommand::Node { action, number }) => {
                 let node = DevNode::by_number(&self.dir, *number)?;
-                node.run_process_action(action).await?;
+                node.control_process(action).await?;
                 let json = json!({ "node": node.name, "done": action });
                 print_result(format, &json, &format!("{action} {}", node.name))
             }
@@ -128,7 +128,7 @@ impl DevArgs {
         network: &DevNetwork,
         format: OutputFormat,
     ) -> Result<(), Failure> {
-        network.save_and_wait_for_nodes().await?;
+        network.save_and_await_reload().await?;
         let json = json!({ "sides": network.names_by_side() });
         print_result(format, &json, &self.describe_network_partition(network))
     }
@@ -149,8 +149,8 @@ impl DevArgs {
             node.check_ports_free()?;
             // Put the new node on one side of any simulated network partition before it starts, or it
             // would bridge the sides.
-            DevNetwork::read_partition_file(&self.dir)?
-                .save_and_wait_for_nodes()
+            DevNetwork::read_network_state(&self.dir)?
+                .save_and_await_reload()
                 .await?;
             node.spawn()?;
             node.wait_ready().await
@@ -244,7 +244,7 @@ impl DevArgs {
             self.topology
                 .check_matches_existing(&DevNode::read_all_nodes(&self.dir)?)?;
         }
-        let network = DevNetwork::read_partition_file(&self.dir)?;
+        let network = DevNetwork::read_network_state(&self.dir)?;
         if network.is_partitioned() {
             print_note(&self.describe_network_partition(&network));
         }
@@ -378,7 +378,7 @@ impl DevArgs {
         let mut shell = Shell::new(connections, format);
         let completer = LineCompleter::new(manual::build_clap_command(), PROMPT_COMMANDS);
         let mut prompt =
-            PromptLineReader::start_reading_stdin("dev> ", CtrlCAction::EndInput, completer);
+            PromptLineReader::spawn_stdin_reader("dev> ", CtrlCAction::EndInput, completer);
         let terminal = prompt.is_terminal();
         let commands = async {
             while let Some(text) = prompt.next_line().await {
@@ -463,13 +463,13 @@ async fn run_prompt_command(dir: &Path, text: &str) -> Result<String, Failure> {
         ("cut", numbers @ [_, ..]) => DevNetwork::isolate_nodes(dir, numbers)?,
         (_, [number]) => {
             DevNode::by_number(dir, *number)?
-                .run_process_action(action)
+                .control_process(action)
                 .await?;
             return Ok("ok".to_owned());
         }
         _ => return Err(Failure::usage("name one node, for example :kill n2")),
     };
-    network.save_and_wait_for_nodes().await?;
+    network.save_and_await_reload().await?;
     Ok(network.describe(":heal"))
 }
 

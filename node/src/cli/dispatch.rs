@@ -11,7 +11,7 @@ use quorate_wire::{Cause, ErrorCode};
 
 use crate::cli::{
     arguments::{Cli, Command},
-    cluster::{ClusterCommand, HealthCommand},
+    cluster::{ClusterCommand, ClusterSubcommand},
     failure::Failure,
     help::manual,
     terminal::{output::Out, quoting},
@@ -192,7 +192,7 @@ fn suggest_cluster_status(mut failure: Failure, command: &Command) -> Failure {
     let status = matches!(
         command,
         Command::Cluster(
-            ClusterCommand::Status(_) | ClusterCommand::Cluster(HealthCommand::Status(_))
+            ClusterCommand::Status(_) | ClusterCommand::Cluster(ClusterSubcommand::Status(_))
         )
     );
     let is_explained = matches!(failure.cause, Some(Cause::NoMajority | Cause::BulkLoad));

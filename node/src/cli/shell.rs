@@ -41,7 +41,7 @@ pub(crate) async fn run(
         &[("exit", &[]), ("quit", &[])],
     );
     let mut prompt =
-        PromptLineReader::start_reading_stdin("quorate> ", CtrlCAction::ClearLine, completer);
+        PromptLineReader::spawn_stdin_reader("quorate> ", CtrlCAction::ClearLine, completer);
     if prompt.is_terminal() {
         print_note(
             "type any command without the leading `quorate`; use Tab to complete, `help` to list \

@@ -250,7 +250,7 @@ impl DataDirectory {
     /// Links a corrupt SSTable to `engine.damaged-N`, and returns that path. An empty file stands for an
     /// SSTable that is missing or cannot be linked.
     pub(super) fn preserve_corrupt_sstable(&self, table: &Path) -> io::Result<PathBuf> {
-        let saved_as = self.next_unused_numbered_path("engine.damaged-");
+        let saved_as = self.unused_numbered_path("engine.damaged-");
         fs::hard_link(table, &saved_as).or_else(|_| File::create_new(&saved_as).map(drop))?;
         Ok(saved_as)
     }
@@ -269,14 +269,14 @@ impl DataDirectory {
 
     /// Moves the engine's files aside, to `engine.refused-N`, and returns their new path.
     pub(super) fn quarantine_engine(&self) -> io::Result<PathBuf> {
-        let quarantined = self.next_unused_numbered_path(QUARANTINED_PREFIX);
+        let quarantined = self.unused_numbered_path(QUARANTINED_PREFIX);
         fs::rename(self.engine_path(), &quarantined)?;
         self.sync()?;
         Ok(quarantined)
     }
 
     /// The first unused path with this prefix and a number.
-    pub(super) fn next_unused_numbered_path(&self, prefix: &str) -> PathBuf {
+    pub(super) fn unused_numbered_path(&self, prefix: &str) -> PathBuf {
         let mut number = 1u32;
         loop {
             let path = self.path.join(format!("{prefix}{number}"));
@@ -293,10 +293,7 @@ impl DataDirectory {
     }
 
     /// Raises the format if this batch raises the directory's version. Call it before committing the batch.
-    pub(super) fn upgrade_format_for_batch(
-        &self,
-        writes: &[StoreWrite],
-    ) -> Result<(), CommitError> {
+    pub(super) fn bump_format_if_needed(&self, writes: &[StoreWrite]) -> Result<(), CommitError> {
         let Some(version) = writes.iter().filter_map(data_dir_version_in_write).max() else {
             return Ok(());
         };
@@ -335,7 +332,7 @@ impl DataDirectory {
 impl EngineKind {
     /// Returns the engine that a data directory records, or `None` if it holds no store yet. Only reads.
     /// Fails if this release does not support the directory's format.
-    pub fn recorded_engine_kind(dir: &Path) -> Result<Option<Self>, OpenError> {
+    pub fn from_data_directory(dir: &Path) -> Result<Option<Self>, OpenError> {
         read_engine_from_format_file(dir)
     }
 }
@@ -533,7 +530,7 @@ mod tests {
             {
                 let directory = DataDirectory::open(&path, by_default(other)).unwrap();
                 directory.write_format(NEWEST_FORMAT).unwrap();
-                assert_eq!(EngineKind::recorded_engine_kind(&path).unwrap(), Some(kind));
+                assert_eq!(EngineKind::from_data_directory(&path).unwrap(), Some(kind));
             }
         }
     }

@@ -148,7 +148,7 @@ impl DiskEngine {
     /// A read-only handle for other threads. A read that meets a corrupt block waits for the repair. A read
     /// that the operating system fails is repeated until it succeeds or the store has failed.
     pub fn reader(&self) -> DiskReader {
-        self.reader.clone().with_repair_wait_enabled()
+        self.reader.clone().waiting_for_repairs()
     }
 
     /// Starts the maintenance thread, and reads the `Meta` table. Stores `loss`, the reason for
@@ -162,7 +162,7 @@ impl DiskEngine {
         let dir = writer.directory.path().to_owned();
         let reader = writer.reader.clone();
         if let Ok(report) = fs::read_to_string(corruption_report_path(&dir)) {
-            reader.maintenance_queue().request_repair(&[], &report);
+            reader.maintenance_state().request_repair(&[], &report);
         }
         let writer = SharedWriter::new(writer);
         let maintenance = MaintenanceThread::start(maintain, writer.clone());
@@ -171,8 +171,8 @@ impl DiskEngine {
             reader,
             writer,
         };
-        let lost_writes = engine.read_node_metadata(loss).map_err(|error| {
-            match engine.reader.maintenance_queue().await_repair() {
+        let lost_writes = engine.init_meta_table(loss).map_err(|error| {
+            match engine.reader.maintenance_state().await_repair() {
                 Err(RepairError::Unrepairable(reason)) => OpenError::Corrupt {
                     dir: dir.clone(),
                     reason,
@@ -186,7 +186,7 @@ impl DiskEngine {
     }
 
     /// Stores `loss`, and reads the `Meta` table after any necessary repairs. Returns the stored loss.
-    fn read_node_metadata(
+    fn init_meta_table(
         &mut self,
         loss: Option<String>,
     ) -> Result<Option<LostWritesReport>, Box<dyn Error>> {
@@ -199,8 +199,8 @@ impl DiskEngine {
             self.commit(&[write], SyncMode::Now)?;
         }
         for repairs in 0..=REPAIRS_PER_READ_MAX {
-            self.reader.maintenance_queue().await_repair()?;
-            match self.writer.lock().read_meta_table_into_memory() {
+            self.reader.maintenance_state().await_repair()?;
+            match self.writer.lock().cache_meta_table() {
                 Ok(()) => break,
                 Err(error) if repairs == REPAIRS_PER_READ_MAX => return Err(error.into()),
                 Err(_) => {}
@@ -226,7 +226,7 @@ impl DiskEngine {
                 Ok(()) => return Ok(()),
                 Err(WriteError::Error(error)) => return Err(error),
                 Err(WriteError::NeedsRepair) => {
-                    match self.reader.maintenance_queue().await_repair() {
+                    match self.reader.maintenance_state().await_repair() {
                         Ok(()) => {}
                         Err(RepairError::NoSpace) => return Err(CommitError::Full),
                         Err(_) => thread::sleep(RETRY_PAUSE),
@@ -251,7 +251,7 @@ impl Engine for DiskEngine {
             writer.check_space(writes)?;
             writer
                 .directory
-                .upgrade_format_for_batch(writes)
+                .bump_format_if_needed(writes)
                 .map_err(WriteError::Error)?;
             writer
                 .reader
@@ -310,7 +310,7 @@ fn open_engine(
     let engine = directory.engine_path();
     fs::rename(
         &engine,
-        directory.next_unused_numbered_path("engine.unfinished-"),
+        directory.unused_numbered_path("engine.unfinished-"),
     )
     .map_err(|error| OpenError::io(&engine, &error))?;
     open().map_err(|again| match again {

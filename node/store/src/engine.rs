@@ -75,7 +75,7 @@ pub(crate) fn fill_page<V, T, E>(
 }
 
 /// Like [`fill_page`], for whole values. `read` returns `None` for an entry that has been deleted since.
-pub(crate) fn fill_page_with_whole_values<V, E>(
+pub(crate) fn fill_key_value_page<V, E>(
     bounds: &ScanBounds,
     entries: impl Iterator<Item = Result<V, E>>,
     read: impl Fn(V) -> Result<Option<(Bytes, Bytes)>, E>,

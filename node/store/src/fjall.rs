@@ -115,7 +115,7 @@ fn audit_and_trim_journals(
     };
     let mut trimmed = None;
     if tail.has_later_batch {
-        let copy = directory.next_unused_numbered_path("engine.tail-");
+        let copy = directory.unused_numbered_path("engine.tail-");
         tail.save_torn_tail(&copy)
             .and_then(|()| directory.sync())
             .map_err(io)?;

@@ -295,7 +295,7 @@ impl MemoryEngine {
             .cloned();
         let table = Table::Objects;
         let mut writes: Vec<Write> = lost.map(|key| Write::Delete { table, key }).collect();
-        let gaps = gap.cover_with_distinct_gaps(&self.earlier_gaps);
+        let gaps = gap.widen_until_unique(&self.earlier_gaps);
         self.earlier_gaps.extend(&gaps);
         writes.extend(gaps.into_iter().map(Gap::put_marker));
         self.apply(&writes);
@@ -443,7 +443,7 @@ impl Engine for MemoryEngine {
         let entries = engine::in_scan_order(self.image.table(table).range(range), bounds.reverse);
         let matching = entries
             .filter(|(key, _)| table != Table::Objects || bounds.includes_bucket_of_key(key));
-        engine::fill_page_with_whole_values(bounds, matching.map(Ok), |(key, value)| {
+        engine::fill_key_value_page(bounds, matching.map(Ok), |(key, value)| {
             if self.image.is_unreadable(table, key) {
                 let reason = "simulated corruption".into();
                 return Err(UnreadableError { reason });

@@ -66,7 +66,7 @@ pub(crate) fn open(
         }
     };
     let (sequence, table_error) =
-        probe_last_commit_and_corruption(&path, options, marker_sequence).map_err(open_error)?;
+        inspect_before_open(&path, options, marker_sequence).map_err(open_error)?;
     let rocks = Arc::new(RocksAdapter::new(directory, options, sequence));
     match table_error.map_or_else(|| rocks.reopen(), Err) {
         Ok(()) => {}
@@ -88,7 +88,7 @@ pub(crate) fn open(
 ///
 /// This changes no file. Opening the database for writing deletes the SSTables that the MANIFEST does not
 /// list, which `salvage` needs if the MANIFEST is truncated.
-fn probe_last_commit_and_corruption(
+fn inspect_before_open(
     engine: &Path,
     options: DiskOptions,
     marker_sequence: u64,

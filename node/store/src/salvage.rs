@@ -85,7 +85,7 @@ impl SalvageReader {
     }
 
     /// Reads the values of a key again that [`Self::readable_rows`] has returned, but without any chunks.
-    pub fn reread_key_values(&self, table: Table, key: &[u8]) -> Vec<Bytes> {
+    pub fn newest_values_of_key(&self, table: Table, key: &[u8]) -> Vec<Bytes> {
         let key = engine_key(table, key);
         let mut by_sequence = BTreeMap::<u64, Vec<Bytes>>::new();
         for (sequence, value) in self.sources.iter().filter_map(|source| source.get(&key)) {

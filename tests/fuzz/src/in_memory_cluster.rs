@@ -37,7 +37,7 @@ pub(crate) static INITIAL_CONFIG: LazyLock<ClusterConfig> = LazyLock::new(|| {
     let ring = Ring::initial(members.into(), PartitionCount::new(8).unwrap(), 1, 3).unwrap();
     let author = NodeId::from_name(NODE_NAMES[0]);
     let mut catalogue = Catalogue::with_default_bucket(3);
-    catalogue.ensure_random_cluster_id(0);
+    catalogue.ensure_cluster_incarnation(0);
     for (name, mode) in BUCKETS {
         let options = BucketOptions {
             mode: Some(mode),

@@ -94,7 +94,7 @@ impl World {
         let id = self.processes[node].id;
         let joins = config.phase == Phase::Moving
             && config.ring.member(id).is_some()
-            && config.member_data_dir_id(id).is_none();
+            && config.voter_data_dir_id(id).is_none();
         if joins && self.ring_fault_rng.chance(600_000) {
             let after = self.ring_fault_rng.between(1, 200);
             let down = self.ring_fault_rng.between(1, 100);

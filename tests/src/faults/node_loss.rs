@@ -89,7 +89,7 @@ impl World {
         if config.old_ring.iter().chain([&config.ring]).any(is_small) {
             return;
         }
-        let mut candidates = config.members_of_both_rings();
+        let mut candidates = config.members_of_either_ring();
         candidates.retain(|id| {
             self.node_index(*id)
                 .is_some_and(|node| sites.site(node) == 0)
@@ -125,7 +125,7 @@ impl World {
         dead.filter(|dead| {
             self.rings
                 .newest()
-                .members_of_both_rings()
+                .members_of_either_ring()
                 .contains(&dead.id)
         })
         .map(|dead| dead.name.clone())

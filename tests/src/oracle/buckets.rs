@@ -94,7 +94,7 @@ impl BucketOracle {
             return Ok(());
         };
         // The ring, not the stored catalogue, has the current replica counts of a placement.
-        catalogue.set_placements(&config.ring_for_reads(), &catalogue.placements_by_name());
+        catalogue.set_placements(&config.ring_for_reads(), &catalogue.placements_by_bucket());
         let list = catalogue.list().into_iter();
         let now: BTreeMap<String, BucketInfo> =
             list.map(|info| (info.name.clone(), info)).collect();

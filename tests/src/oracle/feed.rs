@@ -146,7 +146,7 @@ impl World {
         let members = self
             .processes
             .iter()
-            .filter(|process| self.rings.newest().member_data_dir_id(process.id).is_some());
+            .filter(|process| self.rings.newest().voter_data_dir_id(process.id).is_some());
         let mut stored = BTreeMap::new();
         for (key, value) in members.flat_map(|process| process.disk.readable(Table::Objects)) {
             let key = RecordKey::parse(&key).filter(|key| key.bucket == bucket);

@@ -127,7 +127,8 @@ impl World {
         let disk = &self.processes[node].disk;
         let state = ProcessState {
             began: self.now,
-            is_registered: self.rings.newest().members_of_both_rings() == [self.processes[node].id],
+            is_registered: self.rings.newest().members_of_either_ring()
+                == [self.processes[node].id],
             quarantining: disk.synced(Table::Meta, META_IN_PROGRESS_KEY).is_some(),
             ..ProcessState::default()
         };
@@ -385,7 +386,7 @@ impl World {
         let is_unregistered = is_new
             && !state.is_registered
             && config
-                .members_of_both_rings()
+                .members_of_either_ring()
                 .iter()
                 .any(|other| *other != me);
         if is_unregistered {
@@ -682,7 +683,7 @@ impl World {
             let id = self.processes[node].id;
             if before.is_suspended_for_rebuild(id)
                 && !config.is_suspended_for_rebuild(id)
-                && config.member_data_dir_id(id).is_some()
+                && config.voter_data_dir_id(id).is_some()
             {
                 let result = self.check_rebuilt_node(node, before);
                 self.record_check(result);

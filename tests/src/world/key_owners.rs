@@ -223,7 +223,7 @@ pub fn initial_config(ring: &Ring, run: &Options) -> ClusterConfig {
 pub fn catalogue(ring: &Ring, run: &Options) -> Catalogue {
     let sloppy = run.sloppy;
     let mut catalogue = Catalogue::with_default_bucket(ring.configured_replicas_max());
-    catalogue.ensure_random_cluster_id(0);
+    catalogue.ensure_cluster_incarnation(0);
     let placed = ring
         .placement_by_name(PLACEMENT)
         .map(|id| (DEFAULT_BUCKET.to_owned(), id));

@@ -105,7 +105,7 @@ impl<O: Operation> Batch<O> {
                 Error::invalid_argument("the batch writes one key twice; nothing was applied");
             return self.operations.iter().map(|_| Err(error.clone())).collect();
         }
-        self.send_without_duplicate_check().await
+        self.send_allowing_duplicates().await
     }
 
     fn has_duplicate_key(&self) -> bool {
@@ -116,7 +116,7 @@ impl<O: Operation> Batch<O> {
             .any(|name| !seen.insert(name))
     }
 
-    pub(super) async fn send_without_duplicate_check(self) -> Vec<Result<O::Output>> {
+    pub(super) async fn send_allowing_duplicates(self) -> Vec<Result<O::Output>> {
         send_concurrently(self.operations, self.concurrency, O::send).await
     }
 }

@@ -9,7 +9,7 @@ use quorate_wire::{ErrorCode, FeedPart, FeedReply, FeedRequest, QueryItem, Reque
 use super::{
     CommonOpFields,
     list_keys::PAGE_ITEMS_MAX,
-    long_poll::{RETRY_PAUSE, poll_wait_and_timeout},
+    long_poll::{RETRY_PAUSE, long_poll_timeouts},
 };
 use crate::{
     api::sibling::Sibling,
@@ -217,7 +217,7 @@ impl Feed {
 
     pub(crate) async fn fetch_raw_page(&mut self) -> Result<FeedReply> {
         let longest = Duration::from_millis(quorate_wire::feed::WAIT_MS_MAX.into());
-        let (wait_ms, timeout) = poll_wait_and_timeout(&self.scope, self.wait.min(longest));
+        let (wait_ms, timeout) = long_poll_timeouts(&self.scope, self.wait.min(longest));
         let request = Request::Feed(FeedRequest {
             wait_ms,
             ..self.request.clone()

@@ -111,7 +111,7 @@ impl Get {
         }
     }
 
-    pub(crate) const fn mark_result_unseen_by_app(mut self) -> Self {
+    pub(crate) const fn into_internal_read(mut self) -> Self {
         self.is_internal = true;
         self
     }

@@ -191,7 +191,7 @@ impl Lock {
             () = expired => return Ok(None),
         };
         if sent.elapsed() < self.lease / 2 && !abandoned.is_cancelled() {
-            return Ok(Some(self.start_renewing_guard(token, sent)));
+            return Ok(Some(self.spawn_lease_renewer(token, sent)));
         }
         // Release the lock: the caller has cancelled, or the response was so late that the lease may be over.
         drop(timeout_at(Instant::now() + self.lease, self.delete_if_version(token)).await);
@@ -220,7 +220,7 @@ impl Lock {
         }
     }
 
-    fn start_renewing_guard(&self, token: u64, sent: Instant) -> LockGuard {
+    fn spawn_lease_renewer(&self, token: u64, sent: Instant) -> LockGuard {
         let (deadline_sender, held_until) = watch::channel(self.lease_deadline(sent));
         let released = CancellationToken::new();
         let renewer = self.spawn_on_io_runtime(self.clone().keep_renewing(

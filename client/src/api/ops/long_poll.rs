@@ -19,7 +19,7 @@ pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(250);
 const POLL_WAIT_MAX: Duration = Duration::from_mins(1);
 
 /// Returns the wait of one request in milliseconds, and its timeout.
-pub(super) fn poll_wait_and_timeout(
+pub(super) fn long_poll_timeouts(
     scope: &CommonOpFields,
     wait: Duration,
 ) -> (u32, Option<Duration>) {
@@ -38,7 +38,7 @@ pub(super) async fn poll_until_changed(
     let began = Instant::now();
     let mut backoff = Backoff::new(scope.client.pool.next_rng_seed());
     loop {
-        let (wait_ms, timeout) = poll_wait_and_timeout(
+        let (wait_ms, timeout) = long_poll_timeouts(
             scope,
             wait.saturating_sub(began.elapsed()).min(POLL_WAIT_MAX),
         );

@@ -324,7 +324,7 @@ impl Query {
                 .iter()
                 .map(delete)
                 .collect::<Batch<_>>()
-                .send_without_duplicate_check()
+                .send_allowing_duplicates()
                 .await;
             for (item, result) in items.iter().zip(results) {
                 match result {

@@ -39,7 +39,7 @@ pub struct Update<Merge> {
 impl<Merge: FnMut(&[Sibling]) -> Result<Bytes>> Update<Merge> {
     pub(crate) fn new(scope: CommonOpFields, key: &[u8], merge: Merge) -> Self {
         Self {
-            get: Get::new(scope.clone(), key).mark_result_unseen_by_app(),
+            get: Get::new(scope.clone(), key).into_internal_read(),
             put: Put::put(scope.clone(), key, Bytes::new()),
             scope,
             merge,
@@ -115,7 +115,7 @@ impl<Merge: FnMut(&[Sibling]) -> Result<Bytes>> Update<Merge> {
     }
 
     /// Returns the write that replaces `siblings`, still without its value.
-    fn put_replacing_siblings(&self, siblings: &[Sibling]) -> Put {
+    fn put_inheriting_metadata(&self, siblings: &[Sibling]) -> Put {
         let mut put = self.put.clone();
         let Some(newest) = siblings.iter().max_by_key(|sibling| sibling.written_at) else {
             return put;
@@ -155,7 +155,7 @@ impl<Merge: FnMut(&[Sibling]) -> Result<Bytes>> Update<Merge> {
         loop {
             let began = Instant::now();
             let got = self.get.clone().timeout(left()).send().await?;
-            let mut put = self.put_replacing_siblings(&got.siblings);
+            let mut put = self.put_inheriting_metadata(&got.siblings);
             put.request.value = Some((self.merge)(&got.siblings)?);
             let checked = put.clone().if_match(&got.context);
             // With w = 1, checking `if_match` needs every replica, so reserve time for an unconditional

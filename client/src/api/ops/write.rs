@@ -404,7 +404,7 @@ impl<Kind> Write<Kind> {
         };
         if session
             .as_ref()
-            .is_some_and(|session| !session.has_room_for_write_context(&name(&self.request)))
+            .is_some_and(|session| !session.is_below_context_limit(&name(&self.request)))
         {
             // The session holds too many causal contexts for this key, one for each concurrent write.
             // A read merges them into one.
@@ -449,7 +449,7 @@ impl<Kind> Write<Kind> {
         let (reply, op_id) = result?;
         if let Some(session_write) = session_write.filter(|_| reply.version.is_none()) {
             if is_patch {
-                session_write.disable_contexts_for_writes();
+                session_write.mark_contexts_read_only();
             }
             session_write.record_write_ack(
                 sent.as_ref(),
@@ -466,7 +466,7 @@ impl<Kind> Write<Kind> {
         let began = Instant::now();
         let mut get = Get::new(scope.clone(), &self.request.key)
             .sort(&self.request.sort)
-            .mark_result_unseen_by_app();
+            .into_internal_read();
         get.request.sites = self.request.sites;
         let reply = get.send_raw().await;
         if let OperationTimeout::Explicit(limit) = scope.client.effective_timeout(scope.timeout) {

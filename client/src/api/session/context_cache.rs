@@ -124,7 +124,7 @@ impl ContextCache {
 
     /// Returns true if one more write keeps the key's causal contexts within the number that a read
     /// may carry.
-    pub(crate) fn has_room_for_write_context(&self, name: &BucketKey) -> bool {
+    pub(crate) fn is_below_context_limit(&self, name: &BucketKey) -> bool {
         let state = self.keys.peek(name);
         state.is_none_or(|state| {
             state.contexts.len() + state.writes_in_flight < SESSION_CONTEXTS_MAX
@@ -136,10 +136,10 @@ impl ContextCache {
         &mut self,
         name: &BucketKey,
     ) -> Result<Option<Context>, TooManyContexts> {
-        if !self.has_room_for_write_context(name) {
+        if !self.is_below_context_limit(name) {
             return Err(TooManyContexts);
         }
-        let state = self.touch_lru_entry(name);
+        let state = self.get_or_insert_key(name);
         state.writes_in_flight += 1;
         let read = state
             .contexts
@@ -187,7 +187,7 @@ impl ContextCache {
         if new.is_none() && !self.keys.contains(name) {
             return;
         }
-        let state = self.touch_lru_entry(name);
+        let state = self.get_or_insert_key(name);
         state.contexts.retain(|observed| !old.contains(observed));
         if let Some(new) = new
             && !state.contexts.contains(&new)
@@ -200,7 +200,7 @@ impl ContextCache {
     }
 
     /// Returns the session's state for a key, and marks the key as the most recently used.
-    fn touch_lru_entry(&mut self, name: &BucketKey) -> &mut CachedKeyContexts {
+    fn get_or_insert_key(&mut self, name: &BucketKey) -> &mut CachedKeyContexts {
         self.keys
             .get_or_insert_mut(name.clone(), CachedKeyContexts::default)
     }

@@ -72,7 +72,7 @@ impl<'a> AccessRight<'a> {
     }
 
     /// Resolves a right on `BUCKET@ID`: reading needs read access to the bucket, and writing needs admin.
-    fn resolve_generation_right(self) -> Self {
+    fn resolve_generation_suffix(self) -> Self {
         let Resource::Bucket(name) = self.resource else {
             return self;
         };
@@ -175,7 +175,7 @@ impl AccessTable {
     /// True if the principal has the right.
     #[must_use]
     pub fn allows(&self, principal: &Principal, right: AccessRight<'_>) -> bool {
-        let right = right.resolve_generation_right();
+        let right = right.resolve_generation_suffix();
         right.role <= principal.role
             && !self.is_revoked(principal)
             && (!principal.scoped || self.is_granted(&principal.name, right))
@@ -207,7 +207,7 @@ impl AccessTable {
         if self.allows(principal, right) {
             return Ok(());
         }
-        let right = right.resolve_generation_right();
+        let right = right.resolve_generation_suffix();
         let user = &principal.name;
         let needed = right.role.as_str();
         let message = if self.is_revoked(principal) {
@@ -236,7 +236,7 @@ impl AccessTable {
     }
 
     /// Removes the buckets that the principal may not read from a response about the cluster.
-    pub fn hide_unreadable_buckets(&self, principal: &Principal, response: &mut Response) {
+    pub fn hide_unauthorized_buckets(&self, principal: &Principal, response: &mut Response) {
         let may_read = |bucket: &str| self.allows(principal, AccessRight::read(bucket));
         match response {
             Response::Buckets(buckets) => buckets.retain(|bucket| may_read(&bucket.name)),

@@ -59,13 +59,13 @@ pub const DEFAULT_REPLICAS: u8 = 3;
 
 const FORMAT_VERSION: u16 = 1;
 /// The id of the default bucket. It is above the ids of all created buckets.
-const DEFAULT_BUCKET_ID: u64 = ID_CREATOR_NODES_MAX << ID_COUNTER_BITS | 1;
+const DEFAULT_BUCKET_ID: u64 = BUCKET_ID_PREFIXES_MAX << ID_COUNTER_BITS | 1;
 /// Number of low bits of a bucket id that hold a counter. The bits above hold a number that stands
 /// for the node that created the bucket.
 const ID_COUNTER_BITS: u32 = 40;
 /// The number of distinct creator (node) numbers in bucket ids, limited to keep the catalogue small. Nodes
 /// may share a number, because buckets are created one at a time.
-const ID_CREATOR_NODES_MAX: u64 = 256;
+const BUCKET_ID_PREFIXES_MAX: u64 = 256;
 
 /// The definition of a bucket.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -237,7 +237,7 @@ fn set_replica_count(info: &mut BucketInfo, n: u8) {
 }
 
 /// Applies the ring's rule for `placement` to a bucket, and scales its N and quorums to match.
-fn apply_placement_to_quorums(info: &mut BucketInfo, ring: &Ring, placement: Placement) {
+fn apply_placement_rule(info: &mut BucketInfo, ring: &Ring, placement: Placement) {
     let Some(rule) = ring.placement_rules().get(&placement) else {
         return;
     };
@@ -280,7 +280,7 @@ impl Catalogue {
             if config.phase == Phase::Switched && !ring.placement_rules().is_empty() {
                 catalogue.in_old_ring = catalogue.by_id.clone();
             }
-            catalogue.set_placements(&ring, &catalogue.placements_by_name());
+            catalogue.set_placements(&ring, &catalogue.placements_by_bucket());
             return Ok(catalogue);
         }
         // Committing the first placement rule stores a catalogue, so any rule here is the initial ring's.
@@ -294,7 +294,7 @@ impl Catalogue {
 
     /// Returns the placement of each bucket.
     #[must_use]
-    pub fn placements_by_name(&self) -> BucketPlacements {
+    pub fn placements_by_bucket(&self) -> BucketPlacements {
         let placements = self
             .entries
             .iter()
@@ -310,7 +310,7 @@ impl Catalogue {
             .filter(|(_, placement)| placement.as_replication_factor().is_none())
         {
             if let Some(entry) = self.entries.get_mut(name) {
-                apply_placement_to_quorums(Arc::make_mut(&mut entry.info), ring, *placement);
+                apply_placement_rule(Arc::make_mut(&mut entry.info), ring, *placement);
             }
         }
         self.rebuild_lookups();
@@ -516,7 +516,7 @@ impl Catalogue {
         set_replica_count(&mut info, n);
         info.mode = options.mode.unwrap_or(info.mode);
         if let Some(placement) = self.initial_placement(options, ring)? {
-            apply_placement_to_quorums(&mut info, ring, placement);
+            apply_placement_rule(&mut info, ring, placement);
         }
         info.sorted = options.sorted.unwrap_or(false);
         check_options(&info, options)?;
@@ -530,7 +530,7 @@ impl Catalogue {
         };
         let mut entry = CatalogueEntry::new(self.new_bucket_or_index_id(author) | sorted, info);
         let is_successor = mode::bucket_rules(&entry.info).has_version_numbers
-            && self.history.bucket_name_may_be_reused(name);
+            && self.history.bucket_may_have_existed(name);
         let ceiling = is_successor.then(|| self.history.version_upper_bound());
         entry.raise_version_floor(&mut self.history, options.version_floor.max(ceiling));
         let info = BucketInfo::clone(&entry.info);
@@ -583,8 +583,8 @@ impl Catalogue {
 
     /// Allocates a unique id for a bucket or an index.
     fn new_bucket_or_index_id(&mut self, author: NodeId) -> u64 {
-        let creator = author.get() % ID_CREATOR_NODES_MAX;
-        let first = self.random_cluster_id();
+        let creator = author.get() % BUCKET_ID_PREFIXES_MAX;
+        let first = self.cluster_incarnation();
         let counter = self.id_counters.entry(creator).or_insert(first);
         *counter += 1;
         creator << ID_COUNTER_BITS | *counter
@@ -613,7 +613,7 @@ impl Catalogue {
             id,
             ..index.clone()
         });
-        self.sync_hidden_generation_settings(author, &info);
+        self.reconcile_hidden_generations(author, &info);
         Ok(self.replace_bucket_settings(info))
     }
 
@@ -756,7 +756,7 @@ impl Catalogue {
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, CatalogueDecodeError> {
         let encoded = decode_body::<EncodedCatalogue>(bytes).map_err(|_| CatalogueDecodeError)?;
         let many = encoded.entries.len() > BUCKETS_MAX
-            || ID_CREATOR_NODES_MAX < encoded.id_counters.len() as u64;
+            || BUCKET_ID_PREFIXES_MAX < encoded.id_counters.len() as u64;
         if encoded.format != FORMAT_VERSION || many {
             return Err(CatalogueDecodeError);
         }

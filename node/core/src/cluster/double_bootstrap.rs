@@ -11,7 +11,7 @@ use quorate_ring::{ClusterConfig, ConfigVoter, NodeId, NodeUuid};
 
 /// The kind of node that reports an earlier cluster, which determines how far the report is trusted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum EarlierClusterWitness {
+pub enum DoubleBootstrapReporter {
     /// Another initial member, which has never participated in this cluster.
     InitialMember,
     /// A node outside the ring.
@@ -21,12 +21,12 @@ pub enum EarlierClusterWitness {
 /// Checks whether `caller` is a member of an earlier cluster, in which this node, `me`, has the data
 /// directory `expected`.
 #[must_use]
-pub fn witness_of_earlier_cluster(
+pub fn detect_double_bootstrap(
     config: &ClusterConfig,
     me: ConfigVoter,
     caller: NodeId,
     expected: NodeUuid,
-) -> Option<EarlierClusterWitness> {
+) -> Option<DoubleBootstrapReporter> {
     // A sole member takes part in every change, so it cannot have missed that the caller has joined.
     let is_alone = config.voters.iter().all(|voter| voter.node == me.node);
     let is_another = config.voters.contains(&me) && ![me.uuid, NodeUuid::ANY].contains(&expected);
@@ -34,10 +34,10 @@ pub fn witness_of_earlier_cluster(
         return None;
     }
     if config.member(caller).is_none() {
-        return Some(EarlierClusterWitness::Outsider);
+        return Some(DoubleBootstrapReporter::Outsider);
     }
-    (config.member_data_dir_id(caller) == Some(NodeUuid::ANY))
-        .then_some(EarlierClusterWitness::InitialMember)
+    (config.voter_data_dir_id(caller) == Some(NodeUuid::ANY))
+        .then_some(DoubleBootstrapReporter::InitialMember)
 }
 
 /// True if `newer` cannot descend from `ours`, because it never registered this node's data directory.
@@ -48,7 +48,7 @@ pub(crate) fn is_second_cluster_config(
 ) -> bool {
     let names_me = |config: &ClusterConfig| {
         config
-            .member_data_dir_id(me)
+            .voter_data_dir_id(me)
             .is_some_and(|uuid| uuid != NodeUuid::ANY)
     };
     names_me(ours) && !names_me(newer) && newer.retired_data_dir_count(None) == 0
@@ -57,7 +57,7 @@ pub(crate) fn is_second_cluster_config(
 #[cfg(test)]
 mod tests {
     use super::{
-        EarlierClusterWitness::{InitialMember, Outsider},
+        DoubleBootstrapReporter::{InitialMember, Outsider},
         *,
     };
     use crate::node::fixture::{Fixture, node_id, shared_state};
@@ -102,7 +102,7 @@ mod tests {
             ("called by a second cluster", &all, 2, LOST_DIRECTORY, None),
             ("caller missed a rebuild", &rebuilt, 3, LOST_DIRECTORY, None),
         ] {
-            let found = witness_of_earlier_cluster(config, voter(1), node_id(caller), expected);
+            let found = detect_double_bootstrap(config, voter(1), node_id(caller), expected);
             assert_eq!(found, witness, "{case}");
         }
     }

@@ -54,21 +54,21 @@ const BOUND_RENEWAL_MARGIN_MS: u64 = 3_000;
 /// If this node's timestamps are already ahead of the cluster's time, their stored upper bound is
 /// set only this many milliseconds above them. A restart continues from that bound, so a larger
 /// margin would push timestamps further ahead each time.
-const BOUND_AHEAD_OF_TIMESTAMPS_MS: u64 = 200;
+const TIMESTAMP_BOUND_LEAD_MIN_MS: u64 = 200;
 
 #[derive(Debug)]
-enum StoredTimestampBoundState {
+enum TimestampLeaseState {
     /// The stored upper bound on the timestamps that earlier processes issued has not been read yet.
     Unread(Option<IoId>),
     /// The upper bound on timestamps is on disk: this node may issue timestamps below `ms`.
     Known {
         ms: u64,
-        writing: Option<PendingTimestampBoundWrite>,
+        writing: Option<PendingLeaseRenewal>,
     },
 }
 
 #[derive(Debug)]
-struct PendingTimestampBoundWrite {
+struct PendingLeaseRenewal {
     io_id: IoId,
     ms: u64,
 }
@@ -124,7 +124,7 @@ pub(crate) struct HybridClock {
     /// The last time that a majority of clocks agreed on, minus this node's monotonic clock, in milliseconds.
     confirmed_offset: Option<i64>,
     last_timestamp: HlcTimestamp,
-    bound: StoredTimestampBoundState,
+    bound: TimestampLeaseState,
 }
 
 /// The node's monotonic time in milliseconds.
@@ -183,7 +183,7 @@ impl HybridClock {
             unreported: 0,
             confirmed_offset: None,
             last_timestamp: HlcTimestamp::from_unix_ms(0),
-            bound: StoredTimestampBoundState::Unread(None),
+            bound: TimestampLeaseState::Unread(None),
         }
     }
 
@@ -299,7 +299,7 @@ impl HybridClock {
 
     /// Returns a unix time in milliseconds that has passed on every node. None until a majority of
     /// the clocks has agreed on the time.
-    pub(crate) fn certainly_past_ms(&self, now: ClockReading) -> Option<u64> {
+    pub(crate) fn min_cluster_time_ms(&self, now: ClockReading) -> Option<u64> {
         Some(
             self.majority_confirmed_time_ms(now)?
                 .saturating_sub(SKEW_MAX_MS),
@@ -332,8 +332,8 @@ impl HybridClock {
     /// ahead. None if there is nothing to correct, or if the clocks do not agree yet.
     pub(crate) fn rewind_if_ahead(&mut self, now: ClockReading) -> Option<u64> {
         let bound_ms = match self.bound {
-            StoredTimestampBoundState::Unread(_) => 0,
-            StoredTimestampBoundState::Known { ms, .. } => ms,
+            TimestampLeaseState::Unread(_) => 0,
+            TimestampLeaseState::Known { ms, .. } => ms,
         };
         let latest_ms = self
             .last_timestamp
@@ -347,11 +347,11 @@ impl HybridClock {
         let time_ms = self.estimated_time_ms(now);
         // Stay above all timestamps that correct clocks may have issued.
         self.last_timestamp = HlcTimestamp::from_unix_ms(time_ms.saturating_add(SKEW_MAX_MS));
-        if let StoredTimestampBoundState::Known { ms, .. } = &mut self.bound {
+        if let TimestampLeaseState::Known { ms, .. } = &mut self.bound {
             let least = self
                 .last_timestamp
                 .unix_ms()
-                .saturating_add(BOUND_AHEAD_OF_TIMESTAMPS_MS);
+                .saturating_add(TIMESTAMP_BOUND_LEAD_MIN_MS);
             *ms = least.min(*ms);
         }
         Some(latest_ms - time_ms)
@@ -366,7 +366,7 @@ impl HybridClock {
         if self.is_too_far_ahead(timestamp, now) {
             return Err(Limit::ClockSkew);
         }
-        let StoredTimestampBoundState::Known { ms, .. } = self.bound else {
+        let TimestampLeaseState::Known { ms, .. } = self.bound else {
             return Err(Limit::StampLease);
         };
         if ms <= timestamp.unix_ms() {
@@ -379,20 +379,20 @@ impl HybridClock {
     /// True if this node has not yet asked the store for the saved upper bound on its timestamps.
     /// [`begin_timestamp_bound_read`](Self::begin_timestamp_bound_read) records that request.
     pub(crate) const fn must_read_timestamp_bound(&self) -> bool {
-        matches!(self.bound, StoredTimestampBoundState::Unread(None))
+        matches!(self.bound, TimestampLeaseState::Unread(None))
     }
 
     /// True while the store reads or raises the upper bound on timestamps.
     pub(crate) const fn is_renewing_timestamp_bound(&self) -> bool {
         match &self.bound {
-            StoredTimestampBoundState::Unread(reading) => reading.is_some(),
-            StoredTimestampBoundState::Known { writing, .. } => writing.is_some(),
+            TimestampLeaseState::Unread(reading) => reading.is_some(),
+            TimestampLeaseState::Known { writing, .. } => writing.is_some(),
         }
     }
 
     /// Records the id of the store command that reads the saved upper bound on timestamps.
     pub(crate) fn begin_timestamp_bound_read(&mut self, io_id: IoId) {
-        self.bound = StoredTimestampBoundState::Unread(Some(io_id));
+        self.bound = TimestampLeaseState::Unread(Some(io_id));
     }
 
     /// Takes the bound on timestamps that the store has read. False if `io_id` belongs to another
@@ -403,8 +403,7 @@ impl HybridClock {
         value: &Result<Option<Bytes>, UnreadableError>,
         now: ClockReading,
     ) -> bool {
-        if !matches!(self.bound, StoredTimestampBoundState::Unread(Some(reading)) if reading == io_id)
-        {
+        if !matches!(self.bound, TimestampLeaseState::Unread(Some(reading)) if reading == io_id) {
             return false;
         }
         let ms = match value {
@@ -414,7 +413,7 @@ impl HybridClock {
             Err(_) => self.estimated_time_ms(now) + TIMESTAMP_BOUND_LEAD_MS,
         };
         self.last_timestamp = self.last_timestamp.max(HlcTimestamp::from_unix_ms(ms));
-        self.bound = StoredTimestampBoundState::Known { ms, writing: None };
+        self.bound = TimestampLeaseState::Known { ms, writing: None };
         true
     }
 
@@ -426,16 +425,16 @@ impl HybridClock {
     ) -> Option<Write> {
         let time = self.estimated_time_ms(now);
         let issued_ms = self.last_timestamp.unix_ms();
-        let StoredTimestampBoundState::Known { ms, writing } = &mut self.bound else {
+        let TimestampLeaseState::Known { ms, writing } = &mut self.bound else {
             return None;
         };
-        let least = issued_ms.saturating_add(BOUND_AHEAD_OF_TIMESTAMPS_MS / 2);
+        let least = issued_ms.saturating_add(TIMESTAMP_BOUND_LEAD_MIN_MS / 2);
         if writing.is_some() || time.saturating_add(BOUND_RENEWAL_MARGIN_MS).max(least) < *ms {
             return None;
         }
-        let least = issued_ms.saturating_add(BOUND_AHEAD_OF_TIMESTAMPS_MS);
+        let least = issued_ms.saturating_add(TIMESTAMP_BOUND_LEAD_MIN_MS);
         let ms = time.saturating_add(TIMESTAMP_BOUND_LEAD_MS).max(least);
-        *writing = Some(PendingTimestampBoundWrite { io_id, ms });
+        *writing = Some(PendingLeaseRenewal { io_id, ms });
         Some(Write::Put {
             table: Table::Meta,
             key: Bytes::from_static(META_TIMESTAMP_BOUND_KEY),
@@ -446,7 +445,7 @@ impl HybridClock {
     /// Handles the store's result of writing a new bound on timestamps; `stored` is false if the
     /// disk was full. Returns false if `io_id` belongs to another store command.
     pub(crate) fn on_timestamp_bound_written(&mut self, io_id: IoId, stored: bool) -> bool {
-        let StoredTimestampBoundState::Known { ms, writing } = &mut self.bound else {
+        let TimestampLeaseState::Known { ms, writing } = &mut self.bound else {
             return false;
         };
         let Some(done) = writing.take_if(|writing| writing.io_id == io_id) else {

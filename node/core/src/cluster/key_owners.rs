@@ -36,7 +36,7 @@ pub(crate) struct QuorumSiteScope {
 
 impl QuorumSiteScope {
     /// Returns the scope of the one site that serves the clients of `entry_node`.
-    pub(crate) const fn entry_node_site_only(entry_node: NodeId) -> Self {
+    pub(crate) const fn client_site_only(entry_node: NodeId) -> Self {
         Self {
             entry_node,
             count: 1,
@@ -114,7 +114,7 @@ impl Cluster {
         self.quorum_for_sites(
             record_key,
             threshold,
-            QuorumSiteScope::entry_node_site_only(self.me),
+            QuorumSiteScope::client_site_only(self.me),
         )
     }
 
@@ -190,7 +190,7 @@ impl Cluster {
             is_met(self.joint_quorum(
                 &record_key,
                 writes,
-                QuorumSiteScope::entry_node_site_only(self.me),
+                QuorumSiteScope::client_site_only(self.me),
             )) || bucket.mode_rules().has_tunable_quorums()
                 && is_met(
                     self.local_client_quorum(
@@ -353,7 +353,7 @@ impl Cluster {
     }
 
     /// Returns a bucket's number of replicas in this site, if it is more than clients assume.
-    pub(crate) fn replica_count_for_clients(&self, bucket: BucketId) -> Option<u8> {
+    pub(crate) fn site_replicas_above_default(&self, bucket: BucketId) -> Option<u8> {
         let placement = self.catalogue.placement(bucket)?;
         let mut counts = self.ring.replicas_per_site(placement);
         counts

@@ -72,7 +72,7 @@ impl Cluster {
         let last_seen = LastSeen::now(self.now.mono);
         let id = member.id;
         if self.config.member(id).is_some() {
-            self.set_provisional_address(out, id, &member.address);
+            self.set_bootstrap_peer_address(out, id, &member.address);
             return;
         }
         self.upsert_pending_member(
@@ -270,7 +270,7 @@ impl Cluster {
 
     /// Sets a provisional address for a member of the cluster's initial ring. It is used until that
     /// member announces its own address.
-    pub(crate) fn set_provisional_address(
+    pub(crate) fn set_bootstrap_peer_address(
         &mut self,
         out: &mut Outbox,
         node: NodeId,
@@ -446,7 +446,7 @@ impl Cluster {
 
     /// Updates the pending members (known nodes outside the ring) after a ring change. Adds the nodes that
     /// have left the ring, unless they were declared dead, and removes those that have entered it.
-    pub(crate) fn keep_departed_as_pending(&mut self, out: &mut Outbox, before: &ClusterConfig) {
+    pub(crate) fn reconcile_pending_members(&mut self, out: &mut Outbox, before: &ClusterConfig) {
         let last_seen = LastSeen::now(self.now.mono);
         self.remove_dead_members(out, before);
         for member in members_not_declared_dead(before, &self.config.dead.clone()) {
@@ -468,7 +468,7 @@ impl Cluster {
                 );
             }
         }
-        for node in self.config.members_of_both_rings() {
+        for node in self.config.members_of_either_ring() {
             self.gossip.add_member(self.now.mono, node);
             self.addresses.mark_rejoined(node);
             let removed = self.pending_members.remove(&node);
@@ -516,7 +516,7 @@ impl Cluster {
 
     /// Returns all other nodes of the cluster, whether they are in the ring or not.
     pub(crate) fn all_peers(&self) -> Vec<NodeId> {
-        let mut peers = self.config.members_of_both_rings();
+        let mut peers = self.config.members_of_either_ring();
         peers.extend(self.pending_members.keys().copied());
         peers.retain(|node| *node != self.me);
         peers

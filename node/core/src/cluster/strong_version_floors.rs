@@ -98,7 +98,7 @@ impl VersionHistory {
     }
 
     /// True if a strong bucket of this name may have existed before, and so may have issued versions.
-    pub(super) fn bucket_name_may_be_reused(&self, name: &str) -> bool {
+    pub(super) fn bucket_may_have_existed(&self, name: &str) -> bool {
         self.has_forgotten_names || self.dropped_names.contains(name)
     }
 }

@@ -94,7 +94,7 @@ pub struct HostStatus {
 }
 
 /// The store's progress with the compactions requested through
-/// [`Node::due_compaction_request`](crate::node::Node::due_compaction_request).
+/// [`Node::runnable_compaction_number`](crate::node::Node::runnable_compaction_number).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CompactionProgress {
     /// The number of the last request whose compaction has ended.

@@ -232,12 +232,7 @@ impl RequestTracker {
     }
 
     /// Records that an operation has sent a request to a node, or to the local disk.
-    pub(crate) fn on_peer_or_disk_call(
-        &mut self,
-        operation: OpHandle,
-        node: NodeId,
-        kind: CallKind,
-    ) {
+    pub(crate) fn on_call_started(&mut self, operation: OpHandle, node: NodeId, kind: CallKind) {
         let now = self.now.mono;
         self.for_each_timeline_of_op(operation, |timeline| timeline.record_call(node, kind, now));
     }
@@ -260,7 +255,7 @@ impl RequestTracker {
         if let Some((id, kind)) = CallKind::from_request_message(message) {
             // Skip forwards to this node; their replica calls are traced instead.
             if kind != CallKind::Forward || to != self.me {
-                self.on_peer_or_disk_call(OpHandle::from_rpc_id(id), to, kind);
+                self.on_call_started(OpHandle::from_rpc_id(id), to, kind);
             }
         } else if let Message::Forwarded { id, response } = message {
             self.finish_request(OpenRequestId::Peer(to, *id), response);

@@ -132,8 +132,8 @@ impl ConfigAgreement {
     }
 
     /// Resets the timer of `is_turn_to_propose`, because there is nothing to propose any more.
-    pub(crate) const fn reset_proposal_stagger(&mut self) {
-        self.voting.reset_proposal_stagger();
+    pub(crate) const fn reset_proposal_delay(&mut self) {
+        self.voting.reset_proposal_delay();
     }
 
     /// Handles phase 1 of a peer's ballot or, given a `value`, phase 2.
@@ -177,7 +177,7 @@ impl ConfigAgreement {
         }
     }
 
-    pub(crate) fn learn_encoded_config(
+    pub(crate) fn decode_and_persist_config(
         &self,
         cx: &mut Cx<'_>,
         directory: &mut DirectoryTrustState,
@@ -366,7 +366,7 @@ fn is_valid_successor(cx: &Cx<'_>, epoch: RingEpoch, value: &[u8]) -> bool {
 /// Sends the chosen configuration to every member.
 fn broadcast_decision(cx: &mut Cx<'_>, config: &ClusterConfig) {
     let bytes: Bytes = config.to_bytes().into();
-    for node in config.members_of_both_rings() {
+    for node in config.members_of_either_ring() {
         if node != cx.cluster.me {
             let message = RingMessage::ClusterConfig(bytes.clone());
             cx.send_ring_message(node, RpcId(0), message);

@@ -50,7 +50,7 @@ use self::{
     responses::PendingResponse,
     scrub::{REREAD_TASK_ID, Scrub},
     session::{Session, SessionStatus},
-    shared_ranges::{PairKey, SharedRanges},
+    shared_ranges::{PeerPlacement, SharedRanges},
     tree_context::TreesAndSharedRanges,
 };
 use crate::{
@@ -104,7 +104,7 @@ pub(crate) struct AntiEntropy {
     pub(crate) sections: SectionHashIndex,
     pub(crate) rebuild: RebuildMonitor,
     shared_ranges: SharedRanges,
-    pairs: BTreeMap<PairKey, PeerSyncState>,
+    pairs: BTreeMap<PeerPlacement, PeerSyncState>,
     sessions: BTreeMap<u64, Session>,
     responses: BTreeMap<u64, PendingResponse>,
     next_task: u64,
@@ -128,14 +128,14 @@ impl AntiEntropy {
     pub(crate) fn new(cluster: &Cluster, scrub: Option<&Bytes>) -> Self {
         let now = cluster.now.mono;
         let scrub = Scrub::new(scrub, now);
-        let process_id = cluster.gossip.data_dir_id_and_boot();
+        let process_id = cluster.gossip.own_process_identity();
         let mut forest = MerkleForest::new(
             &cluster.context_key,
             cluster.me,
             process_id,
             cluster.merkle_tree_depth(),
         );
-        forest.move_hash_audit_to_token(scrub.resume_ring_token());
+        forest.seek_audit_to_token(scrub.next_token_to_scrub());
         Self {
             forest,
             sections: SectionHashIndex::new(
@@ -175,7 +175,7 @@ impl AntiEntropy {
             return;
         }
         let mut before = std::mem::take(&mut self.pairs);
-        let keys: Vec<PairKey> = self.shared_ranges.peer_placement_pairs().collect();
+        let keys: Vec<PeerPlacement> = self.shared_ranges.peer_placement_pairs().collect();
         for key in keys {
             let pair = before.remove(&key).unwrap_or_else(|| PeerSyncState {
                 next_session_at: cx.now.mono + cx.jitter(Duration::from_secs(1)),
@@ -235,7 +235,7 @@ impl AntiEntropy {
                 && cx.cluster.can_reach(*peer)
                 && !self.sessions.values().any(running)
         });
-        let mut due: Vec<(Instant, PairKey)> = due
+        let mut due: Vec<(Instant, PeerPlacement)> = due
             .map(|(key, pair)| (pair.next_session_at, *key))
             .collect();
         due.sort_unstable();
@@ -396,7 +396,7 @@ impl AntiEntropy {
                 self.record_peer_in_sync(cx, (from, placement), ms_ago);
             }
             TreeMessage::AskRoots(AskRoots { compare }) => {
-                self.on_roots_request(cx, from, id, compare);
+                self.on_merkle_roots_request(cx, from, id, compare);
             }
             TreeMessage::Hashes { .. }
             | TreeMessage::Leaves { .. }
@@ -604,7 +604,7 @@ impl AntiEntropy {
         objects: &[(Bytes, Bytes)],
         stored: Vec<(Bytes, Bytes)>,
     ) -> Option<String> {
-        let process_id = self.forest.first_process_to_trust_hashes();
+        let process_id = self.forest.boot_id_for_hash_restore();
         let mut next = MerkleForest::new(
             &cluster.context_key,
             cluster.me,

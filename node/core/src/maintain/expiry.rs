@@ -30,7 +30,7 @@ use quorate_wire::Limit;
 
 use self::{
     cleanup_rules::{
-        cleanup_needed_by_record, due_cutoff_second, is_cleanup_this_nodes_job, is_strong_key,
+        cleanup_tasks_for_record, due_cutoff_second, is_responsible_for_cleanup, is_strong_key,
     },
     due_work_backfill::{Backfill, PAGE_BYTES},
     due_work_cursor::DueCursor,
@@ -94,7 +94,7 @@ struct StaleRowSweep {
 
 /// The work on one page, or on several if expiry is overdue.
 #[derive(Debug)]
-struct PageWorkInProgress {
+struct ExpiryStepState {
     task: ExpiryTaskKind,
     started_at: Instant,
     /// The rows whose records are being read. Each job's [`JobRequester`] holds an index into this list.
@@ -115,7 +115,7 @@ pub(crate) struct ExpiryScheduler {
     cursors: [DueCursor; 3],
     /// When each task may take its next step.
     schedule: LiteMap<ExpiryTaskKind, Instant>,
-    step: Option<PageWorkInProgress>,
+    step: Option<ExpiryStepState>,
     backfill: Backfill,
     sweep: Option<StaleRowSweep>,
     /// True if another sweep must follow the one in progress.
@@ -136,10 +136,10 @@ impl DerivedTable for ExpiryScheduler {
 
     /// Writes the due-work rows of the record's new state, and deletes the rows of its earlier states.
     fn stage_rows(&mut self, cx: &Cx<'_>, write: PendingRecordWrite<'_>, batch: &mut Vec<Write>) {
-        let new = cleanup_needed_by_record(cx.cluster, write.key, write.new);
+        let new = cleanup_tasks_for_record(cx.cluster, write.key, write.new);
         let mut deleted = BTreeSet::new();
         for state in write.possible_prior_states() {
-            for old in cleanup_needed_by_record(cx.cluster, write.key, state) {
+            for old in cleanup_tasks_for_record(cx.cluster, write.key, state) {
                 if !new.contains(&old) && deleted.insert(old) {
                     batch.push(expiry_gc_schedule::delete_row(old.row_key(write.key)));
                 }
@@ -162,13 +162,13 @@ impl DerivedTable for ExpiryScheduler {
             return;
         };
         let key = &location.key;
-        for work in cleanup_needed_by_record(cx.cluster, key, new) {
+        for work in cleanup_tasks_for_record(cx.cluster, key, new) {
             // Rewind only after the write has completed, when a scan can see the row.
             self.due_work_cursor_mut(work.kind)
                 .rewind_to(work.unix_second);
             self.adjust_tombstone_count(work, key, 1);
         }
-        for work in cleanup_needed_by_record(cx.cluster, key, old) {
+        for work in cleanup_tasks_for_record(cx.cluster, key, old) {
             self.adjust_tombstone_count(work, key, -1);
         }
         if let Some(step) = &mut self.step
@@ -215,11 +215,11 @@ impl DerivedTable for ExpiryScheduler {
                 ExpiryTaskKind::VerifyRow => self.add_due_row_if_missing(&mut step, page),
             },
             (MaintenanceTrigger::Due, ExpiryTaskKind::ProcessDue(_) | ExpiryTaskKind::Sweep) => {
-                step.end_step_if_jobs_done(cx.now.mono)
+                step.wait_or_delete_stale_rows(cx.now.mono)
             }
             // A later page has failed. The next step reads it again.
             (MaintenanceTrigger::Scanned { .. }, _) if step.pages > 0 => {
-                step.end_step_if_jobs_done(cx.now.mono)
+                step.wait_or_delete_stale_rows(cx.now.mono)
             }
             (MaintenanceTrigger::Written, _) => {
                 self.end_step(cx, &step);
@@ -294,7 +294,7 @@ impl ExpiryScheduler {
         key: &RecordKey,
         local_state: &LocalRecord,
     ) {
-        for work in cleanup_needed_by_record(cx.cluster, key, local_state) {
+        for work in cleanup_tasks_for_record(cx.cluster, key, local_state) {
             if (work.kind == ScheduledTaskKind::Compaction || is_overdue(cx, work))
                 && self.rows_to_verify.len() < ROWS_TO_VERIFY_MAX
             {
@@ -343,7 +343,7 @@ impl ExpiryScheduler {
             | JobResult::GcStarted(_)
             | JobResult::Strong(_) => return self.retry_row_later(cx, work),
         };
-        if !cleanup_needed_by_record(cx.cluster, key, &local_state).contains(&work) {
+        if !cleanup_tasks_for_record(cx.cluster, key, &local_state).contains(&work) {
             // An in-flight write may have added the row. Later writes remove it from `stale_rows`.
             if cx.replica.has_write_in_flight(key) {
                 return self.retry_row_later(cx, work);
@@ -421,8 +421,8 @@ impl ExpiryScheduler {
                 return NextMaintenanceStep::Wait(at.since(now));
             }
             self.schedule.insert(task, now + DUE_CHECK_INTERVAL);
-            if let Some(command) = self.store_command_to_begin_step(cx, task) {
-                self.step = Some(PageWorkInProgress {
+            if let Some(command) = self.next_command_for_task(cx, task) {
+                self.step = Some(ExpiryStepState {
                     task,
                     started_at: now,
                     rows: Vec::new(),
@@ -439,7 +439,7 @@ impl ExpiryScheduler {
     }
 
     /// Returns the store command with which a task's next step begins. `None` if it has no work.
-    fn store_command_to_begin_step(
+    fn next_command_for_task(
         &mut self,
         cx: &Cx<'_>,
         task: ExpiryTaskKind,
@@ -482,7 +482,7 @@ impl ExpiryScheduler {
     fn process_due_page(
         &mut self,
         cx: &mut Cx<'_>,
-        step: &mut PageWorkInProgress,
+        step: &mut ExpiryStepState,
         kind: ScheduledTaskKind,
         page: &[(Bytes, Bytes)],
         more: bool,
@@ -507,7 +507,7 @@ impl ExpiryScheduler {
                     // Check the row again later, because the Paxos round or its proposer may fail.
                     self.retry_row_later(cx, work);
                 }
-                if is_cleanup_this_nodes_job(cx.cluster, kind, &key) {
+                if is_responsible_for_cleanup(cx.cluster, kind, &key) {
                     step.submit_row_job(cx, work, &key, Job::Read);
                     if kind == ScheduledTaskKind::Expiry && !needs_paxos {
                         step.submit_row_job(cx, work, &key, Job::Expire { before_ms });
@@ -524,18 +524,18 @@ impl ExpiryScheduler {
             && self.is_expiry_pass_running()
             && step.pages < OVERDUE_PAGES_MAX
             && step.pending_jobs < cx.limits.replica_keys_max / 8
-            && let Some(scan) = self.store_command_to_begin_step(cx, step.task)
+            && let Some(scan) = self.next_command_for_task(cx, step.task)
         {
             return scan;
         }
-        step.end_step_if_jobs_done(cx.now.mono)
+        step.wait_or_delete_stale_rows(cx.now.mono)
     }
 
     /// Reads the records of a page's past-due or unowned rows, to find out whether the rows are stale.
     fn check_page_for_stale_rows(
         &mut self,
         cx: &mut Cx<'_>,
-        step: &mut PageWorkInProgress,
+        step: &mut ExpiryStepState,
         page: &[(Bytes, Bytes)],
         more: bool,
     ) -> NextMaintenanceStep {
@@ -555,12 +555,12 @@ impl ExpiryScheduler {
             Some(from) => self.sweep = Some(StaleRowSweep { from, tombstones }),
             None => self.tombstones = tombstones,
         }
-        step.end_step_if_jobs_done(cx.now.mono)
+        step.wait_or_delete_stale_rows(cx.now.mono)
     }
 
     fn add_due_row_if_missing(
         &mut self,
-        step: &mut PageWorkInProgress,
+        step: &mut ExpiryStepState,
         page: &[(Bytes, Bytes)],
     ) -> NextMaintenanceStep {
         let mut batch = Vec::new();
@@ -575,7 +575,7 @@ impl ExpiryScheduler {
     }
 
     /// Handles the completion of a step's write, and schedules the task's next step.
-    fn end_step(&mut self, cx: &mut Cx<'_>, step: &PageWorkInProgress) {
+    fn end_step(&mut self, cx: &mut Cx<'_>, step: &ExpiryStepState) {
         if step.task == ExpiryTaskKind::Backfill && self.backfill.on_written() {
             self.rewind_cursors();
         }
@@ -616,7 +616,7 @@ impl ExpiryScheduler {
     }
 }
 
-impl PageWorkInProgress {
+impl ExpiryStepState {
     fn submit_row_job(&mut self, cx: &mut Cx<'_>, work: ScheduledTask, key: &RecordKey, job: Job) {
         cx.submit_replica_job_for(JobRequester::Expiry(self.rows.len()), key, job);
         self.rows.push(work);
@@ -624,7 +624,7 @@ impl PageWorkInProgress {
     }
 
     /// Waits for the jobs and Paxos rounds, and then deletes the stale rows.
-    fn end_step_if_jobs_done(&self, now: Instant) -> NextMaintenanceStep {
+    fn wait_or_delete_stale_rows(&self, now: Instant) -> NextMaintenanceStep {
         let took = now.since(self.started_at);
         if self.pending_jobs > 0
             || (!self.awaiting_paxos.is_empty() && took < STRONG_EXPIRY_TIMEOUT)

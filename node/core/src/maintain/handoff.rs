@@ -94,7 +94,7 @@ pub(crate) fn record_hash(cluster: &Cluster, key: &RecordKey, record: &[u8]) -> 
 pub(crate) struct HandoffOp {
     handle: OpHandle,
     hint_for: Option<NodeId>,
-    copies: Vec<RecordBeingHandedOff>,
+    copies: Vec<HandoffEntry>,
     step: HandoffPhase,
     /// The number of local reads or removals that have not ended.
     pending_jobs: usize,
@@ -118,7 +118,7 @@ enum HandoffPhase {
 
 /// This node's copy of one record of the batch.
 #[derive(Debug)]
-struct RecordBeingHandedOff {
+struct HandoffEntry {
     /// The replica deletes the copy only if it still has these bytes.
     snapshot: HandoffRecord,
     /// The decoded record, whose versions each receipt must confirm.
@@ -186,7 +186,7 @@ impl HandoffOp {
         hint_for: Option<NodeId>,
     ) -> Self {
         let handle = cx.out.new_op_handle();
-        let copy = |snapshot| RecordBeingHandedOff {
+        let copy = |snapshot| HandoffEntry {
             snapshot,
             decoded: LocalRecord::Absent,
             recipients: Vec::new(),
@@ -248,7 +248,7 @@ impl HandoffOp {
     fn submit_jobs(
         &mut self,
         cx: &mut Cx<'_>,
-        job: impl Fn(&mut Cx<'_>, &RecordBeingHandedOff) -> Option<Job>,
+        job: impl Fn(&mut Cx<'_>, &HandoffEntry) -> Option<Job>,
     ) {
         cx.batch_replica_jobs(|cx| {
             for (number, copy) in (0..).zip(&self.copies) {
@@ -325,7 +325,7 @@ impl HandoffOp {
 
     fn awaits_recipient_acks(&self) -> bool {
         // After backpressure, still wait for all recipients, so that their queues drain for the next batch.
-        let awaits = |copy: &RecordBeingHandedOff| {
+        let awaits = |copy: &HandoffEntry| {
             matches!(
                 copy.disposition,
                 None | Some(LocalCopyAction::Keep(HandoffOutcome::Overloaded(..)))
@@ -495,7 +495,7 @@ impl Operation for HandoffOp {
     }
 }
 
-impl RecordBeingHandedOff {
+impl HandoffEntry {
     fn storage_location(&self, hint_for: Option<NodeId>) -> Location {
         Location {
             key: self.snapshot.key.clone(),
@@ -534,7 +534,7 @@ impl RecordBeingHandedOff {
         let is_confirmed = self
             .decoded
             .version_set()
-            .is_some_and(|sent| sent.is_covered_by_ack_vector(vector));
+            .is_some_and(|sent| sent.is_confirmed_by_replica_ack(vector));
         Some(LocalCopyAction::Keep(match verdict {
             WriteAck::Durable if is_confirmed => return None,
             WriteAck::Durable | WriteAck::Stored => HandoffOutcome::Failed(

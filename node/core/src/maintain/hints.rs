@@ -85,7 +85,7 @@ impl HintedHandoff {
         }
         self.next_tick = now + DELIVERY_CHECK_INTERVAL;
         if !cx.replica.hint_index().has_indexed_all_hints() {
-            self.scan_next_page_for_index(cx);
+            self.scan_next_hint_page(cx);
         }
         let hinted: BTreeSet<NodeId> = cx.replica.hint_index().hint_target_nodes().collect();
         self.destinations.retain(|owner, _| hinted.contains(owner));
@@ -230,7 +230,7 @@ impl HintedHandoff {
         }
     }
 
-    fn scan_next_page_for_index(&mut self, cx: &mut Cx<'_>) {
+    fn scan_next_hint_page(&mut self, cx: &mut Cx<'_>) {
         if self.is_scanning {
             return;
         }
@@ -259,7 +259,7 @@ impl HintedHandoff {
         match items.last() {
             Some((last, _)) if more => {
                 self.next_scan_key = next_store_key(last);
-                self.scan_next_page_for_index(cx);
+                self.scan_next_hint_page(cx);
             }
             Some(_) | None => self.next_tick = cx.now.mono,
         }

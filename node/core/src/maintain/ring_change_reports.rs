@@ -262,7 +262,7 @@ impl ProgressReports {
 fn participants(cluster: &Cluster) -> BTreeSet<NodeId> {
     let config = &cluster.config;
     let Some(old) = &config.old_ring else {
-        return config.members_of_both_rings().into_iter().collect();
+        return config.members_of_either_ring().into_iter().collect();
     };
     let mut nodes =
         plan::ring_change_participants(old, &config.ring, &cluster.catalogue.distinct_placements());

@@ -218,7 +218,7 @@ impl Quorum {
 
     /// Returns this quorum for the ring that serves reads only, without the other ring of a ring change.
     #[must_use]
-    pub fn for_read_ring(&self) -> Self {
+    pub fn without_joint_owners(&self) -> Self {
         let mut first = self.clone();
         first.joint_owners.clear();
         first.groups.retain(|group| !group.in_other_ring);

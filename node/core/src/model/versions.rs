@@ -45,7 +45,7 @@ pub use dot::{Actor, Dot, OpHash, OpId};
 pub use dot_allocation::{
     ACTOR_EPOCHS_PER_LEASE, ClientPutOrDelete, ClientWriteOutcome, DotAllocator,
     EpochLeaseExhausted, MergeOutcome, RemoteMergeError, apply_client_write,
-    apply_write_with_actor_rule, merge_remote_state, merge_with_actor_rule,
+    apply_write_with_actor_choice, merge_remote_state, merge_with_actor_choice,
 };
 pub use hlc_timestamp::HlcTimestamp;
 pub use last_op_per_writer::{WRITER_RETENTION_MS, WRITERS_MAX};

@@ -36,7 +36,7 @@ use crate::{
 };
 
 /// The time between two sweeps for expired entries.
-pub(super) const EXPIRY_SWEEP_INTERVAL: Duration = Duration::from_secs(2);
+pub(super) const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The state machines of a node. Their common state is in `SharedState`.
 #[derive(Debug)]
@@ -120,7 +120,7 @@ impl Components {
             rebalance,
             corruption_totals: CorruptionTotals::default(),
             compaction_requested: 0,
-            next_upkeep: now + EXPIRY_SWEEP_INTERVAL,
+            next_upkeep: now + HOUSEKEEPING_INTERVAL,
             store_failed: false,
         }
     }

@@ -62,7 +62,7 @@ impl Components {
         // Register the members that have left the ring as known nodes, before any message is sent to them.
         shared
             .cluster
-            .keep_departed_as_pending(&mut shared.out, &before);
+            .reconcile_pending_members(&mut shared.out, &before);
         shared
             .cluster
             .record_staged_joins(&mut shared.out, self.staging.staged());
@@ -73,7 +73,7 @@ impl Components {
             ring_status(cx, self.staging.staged(), &self.reports, &own)
         });
         notify_changes_of_adoption(&mut shared.cx(), &mut self.operations, config);
-        self.propose_waiting_change(&mut shared.cx());
+        self.propose_next_config_change(&mut shared.cx());
         // Replan before resending the requests rejected for a stale epoch, so they go to the new owners.
         self.gc.on_ring_changed(&mut shared.cx());
         self.operations.on_config_changed(&mut shared.cx());

@@ -271,7 +271,7 @@ impl Fixture {
         self.write_to_disk(writes);
         self.held_completions = None;
         self.node = Node::new(options, self.now).expect("the catalogue is readable");
-        self.node.handle_known_members(&known);
+        self.node.init_known_members(&known);
         self.drain_outputs();
     }
 

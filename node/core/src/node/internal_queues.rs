@@ -252,7 +252,7 @@ impl Components {
                 self.hints.reset_deliveries(now);
                 self.on_gc_epoch_raised(shared, 0..=u8::MAX);
                 self.directory.update_lifecycle(&mut shared.cx());
-                self.directory.register_soon(&shared.cx());
+                self.directory.announce_soon(&shared.cx());
                 self.reports.report_soon(now);
             }
         }

@@ -155,7 +155,7 @@ impl Components {
                 );
             }
             Message::Announced(response) => self.directory.on_announce_response(cx, from, response),
-            Message::Heartbeat { id, .. } => cx.send_wall_clock(from, id),
+            Message::Heartbeat { id, .. } => cx.respond_to_heartbeat(from, id),
             Message::HeartbeatResponse { id, wall_ms, .. } => {
                 cx.record_peer_clock(from, id, wall_ms);
             }

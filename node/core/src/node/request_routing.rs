@@ -102,7 +102,7 @@ impl Components {
             let handle = cx.out.new_op_handle();
             let op = ConfigChangeOp::new(handle, origin, definition, deadline);
             self.operations.register(handle, op);
-            self.propose_waiting_change(cx);
+            self.propose_next_config_change(cx);
         }
         Ok(())
     }

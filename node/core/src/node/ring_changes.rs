@@ -102,12 +102,12 @@ impl Components {
     /// Runs the timers of voting, registration, quarantine and progress reports that are due.
     pub(super) fn on_coordination_timeout(&mut self, cx: &mut Cx<'_>) {
         if self.agreement.on_timeout(cx) {
-            self.propose_waiting_change(cx);
+            self.propose_next_config_change(cx);
         }
         self.directory.on_quarantine_timeout(cx);
         if self.directory.announce_if_due(cx) {
             self.drive_rebuild(cx);
-            self.directory.recheck_while_uuid_unlisted(cx);
+            self.directory.announce_soon_if_unlisted(cx);
         }
         if self.reports.next_report_at() <= cx.now.mono {
             let transfers = &mut self.rebalance.transfers;
@@ -124,10 +124,10 @@ impl Components {
         self.start_due_ring_change_work(cx);
     }
 
-    pub(super) fn propose_waiting_change(&mut self, cx: &mut Cx<'_>) {
+    pub(super) fn propose_next_config_change(&mut self, cx: &mut Cx<'_>) {
         let config = &cx.cluster.config;
         let voters = |cx: &Cx<'_>| self.reports.voters_up(cx, &self.directory, config);
-        bucket_changes::propose_waiting_change(
+        bucket_changes::propose_next_config_change(
             cx,
             &mut self.operations,
             &mut self.agreement,
@@ -180,7 +180,7 @@ impl Components {
                 vote,
             } => agreement.on_vote(cx, directory, from, epoch, ballot, vote),
             RingMessage::ClusterConfig(bytes) => {
-                agreement.learn_encoded_config(cx, directory, &bytes);
+                agreement.decode_and_persist_config(cx, directory, &bytes);
             }
             RingMessage::StaleEpoch(bytes) => {
                 let fencing = &mut self.fencing;
@@ -209,7 +209,7 @@ impl Components {
                 operations.deliver_reply(cx, from, id, Message::Ring { id, message });
                 // The last confirmation of a bulk load or an upgrade triggers another configuration change.
                 operations.register_spawned(cx);
-                self.propose_waiting_change(cx);
+                self.propose_next_config_change(cx);
             }
         }
     }
@@ -253,7 +253,7 @@ impl Components {
     /// Immediately reports this node's progress to all peers.
     pub(super) fn broadcast_progress(&self, cx: &mut Cx<'_>) {
         let progress = self.own_ring_change_progress(cx);
-        let mut peers = cx.cluster.config.members_of_both_rings();
+        let mut peers = cx.cluster.config.members_of_either_ring();
         peers.extend(cx.cluster.pending_members.keys().copied());
         peers.retain(|node| *node != cx.cluster.me);
         for node in peers {

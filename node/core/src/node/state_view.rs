@@ -147,7 +147,7 @@ impl<'a> StateView<'a> {
             .shared
             .cluster
             .config
-            .member_data_dir_id(self.shared.cluster.me);
+            .voter_data_dir_id(self.shared.cluster.me);
         let uuid = self.shared.replica.identity().uuid;
         self.components.directory.is_accepted()
             && directory.is_none_or(|directory| directory == uuid)
@@ -284,7 +284,7 @@ impl<'a> StateView<'a> {
     /// Returns the data directory and boot counter by which gossip identifies this process.
     #[must_use]
     pub const fn gossip_process_id(self) -> (quorate_ring::NodeUuid, u64) {
-        self.shared.cluster.gossip.data_dir_id_and_boot()
+        self.shared.cluster.gossip.own_process_identity()
     }
 
     /// Returns the [`gossip_process_id`](Self::gossip_process_id) of the process that gossip sees running as
@@ -305,9 +305,9 @@ impl<'a> StateView<'a> {
     /// Returns the members of which this node must reach a majority to serve clients: its site's members if
     /// the site can operate alone, and otherwise all members.
     #[must_use]
-    pub fn members_for_majority(self) -> Vec<NodeId> {
+    pub fn members_counted_in_majority(self) -> Vec<NodeId> {
         let cluster = &self.shared.cluster;
-        let works_alone = cluster.is_majority_of_site(|_| true);
+        let works_alone = cluster.has_local_site_majority(|_| true);
         let members = cluster.ring.members().iter();
         let needed = members.filter(|member| !works_alone || member.site == cluster.own_site());
         needed.map(|member| member.id).collect()
@@ -513,7 +513,7 @@ impl<'a> StateView<'a> {
     /// Returns the current size and the maximum of every bounded queue and table.
     #[must_use]
     pub fn queue_size_gauges(self) -> Gauges {
-        let (keys, store_bytes) = self.shared.replica.active_key_count_and_bytes();
+        let (keys, store_bytes) = self.shared.replica.active_keys_and_write_bytes();
         let postponed = self.components.fencing.postponed_count_and_limit();
         let hints = self.shared.replica.hint_index().bytes_used_and_limit();
         let lookups = self.components.hints.lookup_count_and_limit();

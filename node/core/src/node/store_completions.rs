@@ -12,7 +12,7 @@ use crate::{
         observability_event::Event,
         outbox::{AfterPersistAction, ScanPurpose},
     },
-    maintain::data_directory::gc_epochs::{apply_stored_gc_epoch, undo_clearing_left_ring_flag},
+    maintain::data_directory::gc_epochs::{apply_stored_gc_epoch, restore_left_ring_flag},
     message::TrafficClass,
     node::components::Components,
     runtime::context::SharedState,
@@ -86,7 +86,7 @@ impl Components {
             AfterPersistAction::SendDigest(receipt) => send_digest(cx, *receipt),
             AfterPersistAction::AdoptConfig(config) => self.adopt_config(shared, &config),
             AfterPersistAction::ChangesStaged(waiter) => {
-                self.staging.confirm_staged_changes_stored(cx, waiter);
+                self.staging.ack_staged_changes(cx, waiter);
                 shared
                     .cluster
                     .record_staged_joins(&mut shared.out, self.staging.staged());
@@ -94,7 +94,7 @@ impl Components {
             AfterPersistAction::Identity(identity) => {
                 if identity.uuid != self.directory.uuid() {
                     let gossip = &mut shared.cluster.gossip;
-                    gossip.set_data_dir_id_and_boot(identity.uuid, identity.boot_count);
+                    gossip.set_process_identity(identity.uuid, identity.boot_count);
                 }
                 self.directory
                     .on_identity_stored(&mut shared.cx(), identity);
@@ -144,7 +144,7 @@ impl Components {
                 self.directory.on_quarantine_disk_full(cx);
             }
             Some(AfterPersistAction::LeftRingCleared(left)) => {
-                undo_clearing_left_ring_flag(cx, left);
+                restore_left_ring_flag(cx, left);
             }
             Some(AfterPersistAction::TimestampLease) => {
                 shared.clock.on_timestamp_bound_written(io_id, false);

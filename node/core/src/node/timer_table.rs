@@ -9,7 +9,7 @@
 use quorate_gossip::Instant;
 
 use crate::{
-    node::components::{Components, EXPIRY_SWEEP_INTERVAL},
+    node::components::{Components, HOUSEKEEPING_INTERVAL},
     runtime::context::SharedState,
 };
 
@@ -80,7 +80,7 @@ const TIMERS: &[Timer] = &[
     },
     Timer {
         deadline: |components, _| Some(components.next_upkeep),
-        fire: expire_entries_renew_lease,
+        fire: run_periodic_housekeeping,
     },
 ];
 
@@ -137,12 +137,12 @@ fn run_ring_coordination(components: &mut Components, shared: &mut SharedState) 
 }
 
 /// Drops expired entries from the node's tables, and renews its lease of last-write-wins timestamps.
-fn expire_entries_renew_lease(components: &mut Components, shared: &mut SharedState) {
+fn run_periodic_housekeeping(components: &mut Components, shared: &mut SharedState) {
     let now = shared.cluster.now.mono;
     shared.repairs.fail_timed_out_repairs(&mut shared.out, now);
     shared.wake_permits.expire_permits(now);
     components.watchers.expire(now);
     shared.cx().forget_departed_clocks();
     shared.cx().renew_timestamp_lease();
-    components.next_upkeep = now + EXPIRY_SWEEP_INTERVAL;
+    components.next_upkeep = now + HOUSEKEEPING_INTERVAL;
 }

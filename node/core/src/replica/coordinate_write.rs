@@ -20,7 +20,7 @@ use crate::{
         ClientPutOrDelete, ClientWriteOutcome, MergeOutcome, OpId, RemoteMergeError, VersionSet,
         WriteConstraints,
         counter::{IncrementAckState, IncrementArgs},
-        merge_remote_state, merge_with_actor_rule,
+        merge_remote_state, merge_with_actor_choice,
         mode::{
             WriteEffect,
             backup_restore::{self, RestoreMethod, RestorePayload},
@@ -227,7 +227,7 @@ impl Replica {
         incoming: VersionSet,
     ) -> Result<MergeOutcome, RemoteMergeError> {
         if location.is_hint() && incoming.counter().is_some() {
-            return merge_with_actor_rule(None, local, incoming, &mut self.dot_allocator);
+            return merge_with_actor_choice(None, local, incoming, &mut self.dot_allocator);
         }
         merge_remote_state(local, incoming, &mut self.dot_allocator)
     }
@@ -244,7 +244,7 @@ impl Replica {
         if local.is_some_and(|local| payload.is_already_restored(local, &write)) {
             return Ok(ClientWriteOutcome::AlreadyApplied);
         }
-        payload.check_disk_and_unchanged(local, &write, checks)?;
+        payload.check_restore_preconditions(local, &write, checks)?;
         // The key is unchanged, so it cannot have applied and forgotten an earlier attempt.
         write.sent_ms = None;
         match &payload.restore_as {

@@ -119,7 +119,7 @@ impl CorruptionTracker {
     }
 
     /// Records that a corrupt record is being overwritten, but may still lack writes (it stays suspect).
-    pub(super) fn on_incomplete_overwrite(&mut self, location: &Location) {
+    pub(super) fn mark_record_overwritten(&mut self, location: &Location) {
         if let Some(tracked) = self.by_location.get_mut(location) {
             tracked.overwritten = true;
         }
@@ -175,7 +175,7 @@ mod tests {
         let first = corruptions.corruption_id_at(&location(1));
         corruptions.on_corruption_found(&unreadable(1));
         assert_eq!(corruptions.corruption_id_at(&location(1)), first);
-        corruptions.on_incomplete_overwrite(&location(1));
+        corruptions.mark_record_overwritten(&location(1));
         corruptions.on_corruption_found(&Corruption::Suspect(location(1)));
         assert_eq!(corruptions.corruption_id_at(&location(1)), first);
         corruptions.on_corruption_found(&unreadable(1));

@@ -145,7 +145,7 @@ impl CounterWriteState {
         let vector = if location.is_hint() {
             proof = local.and_then(|hint| {
                 self.fallback_shards
-                    .last_own_dot_vector(&location.key, gc_epoch, hint)
+                    .reusable_shard_vector(&location.key, gc_epoch, hint)
             });
             proof.as_ref()
         } else {

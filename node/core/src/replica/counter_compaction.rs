@@ -37,7 +37,7 @@ impl Replica {
                 || counter.voted_round < base.round && vote.is_first_vote;
             let agrees = is_in_turn
                 && !is_counting
-                && counter.compacted_part_hash(base) == Some(vote.part_hash);
+                && counter.compaction_input_hash(base) == Some(vote.part_hash);
             counter.voted_round = base.round;
             agrees
         })

@@ -66,7 +66,7 @@ pub(crate) struct OwnerHintTotals {
 
 /// Returns a small write that forces a sync of its batch, because the store syncs every write to the
 /// `Meta` table. The sync also covers all earlier writes.
-pub(super) fn write_forcing_fsync() -> Write {
+pub(super) fn fsync_barrier_write() -> Write {
     Write::Put {
         table: Table::Meta,
         key: Bytes::from_static(FORCE_FSYNC_KEY),

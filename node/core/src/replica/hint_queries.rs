@@ -57,7 +57,7 @@ impl Replica {
 
     /// Makes a merge that must be durable (`Job::MergeSynced`) wait for a write with fsync. Forces a
     /// write even if the merge changed nothing, since the stored record may never have been synced.
-    pub(super) fn make_merge_await_fsync(
+    pub(super) fn make_job_await_fsync(
         &self,
         waits: AwaitedStoreWrite,
         present: bool,

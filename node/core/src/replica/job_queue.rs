@@ -82,7 +82,7 @@ impl Replica {
     ) {
         // Cancelled jobs still count in `queued_bytes`, which only `run_jobs` resets.
         if entry.queue.is_empty() && entry.queued_bytes == 0 {
-            self.keep_key_active_or_cache(location, entry);
+            self.release_key_if_idle(location, entry);
         } else {
             self.run_jobs(io_ids, location, entry, None);
         }

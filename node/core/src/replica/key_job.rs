@@ -467,7 +467,7 @@ pub(crate) enum StoreWritePurpose {
 
 /// What consecutive jobs on one key need from the single store write that saves their changes.
 #[derive(Debug, Default)]
-pub(crate) struct CoalescedWriteNeeds {
+pub(crate) struct NextStoreWriteFlags {
     /// True if the jobs have changed the key's state in memory since its last store write.
     pub(crate) changed: bool,
     /// True if the write must be fsynced, whatever the node's durability setting.

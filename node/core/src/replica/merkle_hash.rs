@@ -126,7 +126,7 @@ impl RecordHasher {
 
     /// Returns a check value for stored leaf hashes. It depends on the hash key, the data directory,
     /// its boot counter, and the depth of the trees.
-    pub(crate) fn stored_tree_check_value(
+    pub(crate) fn stored_tree_fingerprint(
         &mut self,
         (uuid, boot): (NodeUuid, u64),
         depth: Depth,

@@ -19,14 +19,14 @@ use crate::{
 
 /// A read sends the hash of its cached record only if the record has this many recent operation ids. For
 /// smaller records, the bytes saved do not justify hashing on both nodes.
-const OP_IDS_MIN_TO_SEND_HASH: usize = 8;
+const CONDITIONAL_READ_OP_IDS_MIN: usize = 8;
 
 impl Replica {
     /// Returns a cached record whose hash a read should send, so that replicas with identical bytes can omit
     /// them. The record may be outdated, but it is used only if a replica confirms the hash.
-    pub(crate) fn cached_record_for_read(&self, key: &RecordKey) -> Option<Arc<StoredRecord>> {
+    pub(crate) fn cached_record_to_validate(&self, key: &RecordKey) -> Option<Arc<StoredRecord>> {
         let stored = self.cache.peek(&key.into())?;
-        (stored.record.version_set.recent_op_count() >= OP_IDS_MIN_TO_SEND_HASH)
+        (stored.record.version_set.recent_op_count() >= CONDITIONAL_READ_OP_IDS_MIN)
             .then(|| Arc::clone(stored))
     }
 

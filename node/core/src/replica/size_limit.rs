@@ -34,7 +34,7 @@ impl RecordSize {
         let mut size = Self { encoded, visible };
         for (_, sibling) in state.siblings() {
             let bytes = sibling.value.as_ref().map_or(0, Bytes::len);
-            if sibling.is_live_value(now_ms) || state.rules().has_derived_sibling() {
+            if sibling.is_live_value(now_ms) || state.rules().has_computed_value() {
                 size.visible += bytes;
             } else {
                 size.encoded -= bytes;

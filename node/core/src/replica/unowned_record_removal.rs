@@ -12,7 +12,7 @@ use quorate_wire::QuarantineReason;
 
 use super::{
     Replica,
-    hint_index::write_forcing_fsync,
+    hint_index::fsync_barrier_write,
     key_job::{ActiveKey, Job, JobRequester, Rejection},
     local_record::LocalRecord,
     record_location::Location,
@@ -28,7 +28,7 @@ use crate::{
 impl Replica {
     /// Returns the locations that have jobs or writes in progress. A scan of the store may not see
     /// their latest state.
-    pub(crate) fn locations_with_pending_jobs(&self) -> impl Iterator<Item = &Location> {
+    pub(crate) fn records_with_pending_jobs(&self) -> impl Iterator<Item = &Location> {
         self.active_keys.keys()
     }
 
@@ -52,11 +52,11 @@ impl Replica {
     }
 
     /// Returns a write that forces an fsync, unless the records just scanned in `tokens` are already durable.
-    pub(crate) fn fsync_write_for_scanned(&self, tokens: RangeInclusive<u64>) -> Option<Write> {
+    pub(crate) fn fsync_barrier_if_needed(&self, tokens: RangeInclusive<u64>) -> Option<Write> {
         let mut active = self.active_keys_durable_states(tokens);
         let is_synced =
             self.durable_writes && !active.any(|(key, _)| self.has_write_in_flight(key));
-        (!is_synced).then(write_forcing_fsync)
+        (!is_synced).then(fsync_barrier_write)
     }
 
     /// Returns the peers' write requests that this replica has accepted but not yet acknowledged.

@@ -245,7 +245,7 @@ impl BackgroundThrottle {
 
     /// Returns the share of time, in thousandths, that another node's background job may use on
     /// this node. Call it after each step of that job.
-    pub(crate) fn grant_share_to_peer(&mut self) -> u32 {
+    pub(crate) fn grant_background_share(&mut self) -> u32 {
         self.job_ran_in_window = true;
         if self.baseline_measurement_pause().is_zero() {
             self.share
@@ -257,7 +257,7 @@ impl BackgroundThrottle {
     /// Returns how long a background job must pause after a step of this duration.
     pub(crate) fn pause_after_step(&mut self, work: BackgroundJob, step: Duration) -> Duration {
         self.add_job_time(work, step);
-        self.pause_without_accounting(step)
+        self.pause_for_step_duration(step)
     }
 
     /// Returns how long a rebuild, a ring change or hinted handoff must pause after a step. All concurrent
@@ -307,7 +307,7 @@ impl BackgroundThrottle {
 
     /// Returns how long to pause after a background step of this duration, without adding it to any
     /// job's total.
-    pub(crate) fn pause_without_accounting(&mut self, step: Duration) -> Duration {
+    pub(crate) fn pause_for_step_duration(&mut self, step: Duration) -> Duration {
         self.job_ran_in_window = true;
         pause_for_time_share(self.share, step).max(self.baseline_measurement_pause())
     }
@@ -386,7 +386,7 @@ mod tests {
         let mut governor = BackgroundThrottle::default();
         governor.adjust_share_if_window_ended(after(0), 0, 100);
         assert_eq!(
-            governor.pause_without_accounting(Duration::from_millis(10)),
+            governor.pause_for_step_duration(Duration::from_millis(10)),
             Duration::ZERO
         );
         for window in 1..=10 {
@@ -405,8 +405,7 @@ mod tests {
         let busy = governor.background_share();
         assert!(busy < TIME_SHARE_FULL / 4, "{busy}");
         assert!(
-            Duration::from_millis(30)
-                < governor.pause_without_accounting(Duration::from_millis(10))
+            Duration::from_millis(30) < governor.pause_for_step_duration(Duration::from_millis(10))
         );
         for window in 14..14 + u64::from(IDLE_AFTER_WINDOWS) {
             assert!(governor.background_share() < TIME_SHARE_FULL);
@@ -432,7 +431,7 @@ mod tests {
             governor.adjust_share_if_window_ended(after(window * 200), 90, 100);
         }
         assert_eq!(governor.background_share(), TIME_SHARE_MIN);
-        assert!(governor.pause_without_accounting(Duration::from_mins(1)) <= PAUSE_MAX);
+        assert!(governor.pause_for_step_duration(Duration::from_mins(1)) <= PAUSE_MAX);
     }
 
     /// Simulates a node with an endless background job. Requests take `base` without the job; while
@@ -466,8 +465,7 @@ mod tests {
                 worked += 1.0;
             }
             if ms + 1 == ends {
-                begins =
-                    ends + millis(governor.pause_without_accounting(Duration::from_millis(20)));
+                begins = ends + millis(governor.pause_for_step_duration(Duration::from_millis(20)));
             }
             governor.adjust_share_if_window_ended(after(ms), 1, 100);
         }
@@ -504,7 +502,7 @@ mod tests {
                 }
                 // At the minimum share of time, the job pauses for longer than a measurement window.
                 if window % 10 == 0 || governor.background_share() > TIME_SHARE_MIN {
-                    governor.pause_without_accounting(Duration::from_millis(30));
+                    governor.pause_for_step_duration(Duration::from_millis(30));
                 }
                 governor.adjust_share_if_window_ended(after(at), 1, 100);
             }
@@ -527,7 +525,7 @@ mod tests {
                         Duration::from_millis(40 * round_trips + ms),
                     );
                 }
-                governor.pause_without_accounting(Duration::from_millis(1));
+                governor.pause_for_step_duration(Duration::from_millis(1));
                 governor.adjust_share_if_window_ended(after(window * 200), 1, 100);
             }
             governor.background_share()

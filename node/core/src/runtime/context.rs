@@ -251,7 +251,7 @@ impl Cx<'_> {
                 } else if let (RequestUrgency::Background, Response::Got(got)) =
                     (urgency, &mut response)
                 {
-                    got.background_share = Some(self.governor.grant_share_to_peer());
+                    got.background_share = Some(self.governor.grant_background_share());
                 }
                 *self.load.open_count_mut(urgency) -= 1;
                 self.load.bytes -= bytes;
@@ -262,7 +262,7 @@ impl Cx<'_> {
                     && !ERROR_CAUSES_GATE
                         .is_enabled_at_version(self.cluster.cluster_format_version())
                 {
-                    compat::strip_new_error_fields(error);
+                    compat::downgrade_error_for_v0_4(error);
                 }
                 self.out.send(
                     node,
@@ -326,9 +326,7 @@ impl Cx<'_> {
     ) {
         if let JobRequester::Op(op) = caller {
             let me = self.cluster.me;
-            self.out
-                .activity
-                .on_peer_or_disk_call(op, me, CallKind::Disk);
+            self.out.activity.on_call_started(op, me, CallKind::Disk);
         }
         let location = location.into();
         let record_key = &location.key;
@@ -397,10 +395,7 @@ impl Cx<'_> {
     /// Whether this node may act as a Paxos acceptor for a strongly consistent key: the cluster
     /// configuration lists its current data directory, and that directory has lost no data.
     pub(crate) fn may_vote_in_paxos(&self, record_key: &RecordKey) -> bool {
-        let directory = self
-            .cluster
-            .config
-            .data_dir_id_for_strong_keys(self.cluster.me);
+        let directory = self.cluster.config.acceptor_data_dir_id(self.cluster.me);
         let is_local = || {
             !self
                 .cluster
@@ -543,7 +538,7 @@ impl Cx<'_> {
     /// A unix time in milliseconds that every correct clock in the cluster has passed. None if the
     /// cluster's time is unknown.
     pub(crate) fn time_lower_bound_ms(&self) -> Option<u64> {
-        self.clock.certainly_past_ms(self.now)
+        self.clock.min_cluster_time_ms(self.now)
     }
 
     /// Returns the next timestamp for a last-write-wins write. `Err` says why none can be issued now.

@@ -121,7 +121,7 @@ impl MaintenanceSchedule {
         waiting.map(|task| task.due).min()
     }
 
-    fn maintenance_wait_of(&self, position: usize) -> Option<MaintenanceWaitReason> {
+    fn wait_reason_of_table(&self, position: usize) -> Option<MaintenanceWaitReason> {
         self.0.get(&position).map(|task| task.awaits)
     }
 }
@@ -139,7 +139,7 @@ impl DerivedTables<'_> {
         for (position, table) in self.tables.into_iter().enumerate() {
             table.configure(cx);
             if matches!(
-                self.schedule.maintenance_wait_of(position),
+                self.schedule.wait_reason_of_table(position),
                 Some(MaintenanceWaitReason::Time) | None
             ) {
                 self.schedule
@@ -178,7 +178,7 @@ impl DerivedTables<'_> {
         for (position, table) in self.tables.into_iter().enumerate() {
             table.invalidate(cx, loss);
             if !matches!(
-                self.schedule.maintenance_wait_of(position),
+                self.schedule.wait_reason_of_table(position),
                 Some(MaintenanceWaitReason::Write(_))
             ) {
                 self.schedule
@@ -199,7 +199,7 @@ impl DerivedTables<'_> {
 
     /// Runs the maintenance that is due.
     pub(crate) fn on_timeout(self, cx: &mut Cx<'_>) {
-        self.step_tables_waiting_for(cx, MaintenanceTrigger::Due, MaintenanceWaitReason::Time);
+        self.resume_waiting_tables(cx, MaintenanceTrigger::Due, MaintenanceWaitReason::Time);
     }
 
     /// Passes a page to the table that has requested it.
@@ -210,7 +210,7 @@ impl DerivedTables<'_> {
         page: ScanResult<'_>,
         more: bool,
     ) {
-        self.step_tables_waiting_for(
+        self.resume_waiting_tables(
             cx,
             MaintenanceTrigger::Scanned { page, more },
             MaintenanceWaitReason::Scan(io_id),
@@ -219,7 +219,7 @@ impl DerivedTables<'_> {
 
     /// Tells a table that the store has applied its batch.
     pub(crate) fn on_batch_written(self, cx: &mut Cx<'_>, io_id: IoId) {
-        self.step_tables_waiting_for(
+        self.resume_waiting_tables(
             cx,
             MaintenanceTrigger::Written,
             MaintenanceWaitReason::Write(io_id),
@@ -228,7 +228,7 @@ impl DerivedTables<'_> {
 
     /// Notifies a table that its batch was rejected because the disk is full.
     pub(crate) fn on_batch_disk_full(self, cx: &mut Cx<'_>, io_id: IoId) {
-        self.step_tables_waiting_for(
+        self.resume_waiting_tables(
             cx,
             MaintenanceTrigger::Rejected,
             MaintenanceWaitReason::Write(io_id),
@@ -236,7 +236,7 @@ impl DerivedTables<'_> {
     }
 
     /// Runs the next step of each table that has waited for `arrived`.
-    fn step_tables_waiting_for(
+    fn resume_waiting_tables(
         self,
         cx: &mut Cx<'_>,
         trigger: MaintenanceTrigger<'_>,

@@ -32,14 +32,14 @@ pub(crate) enum Input {
     Cancel,
     /// The node has adopted a new cluster configuration, so keys may have other owners.
     ConfigChanged,
-    /// The GC epoch has risen in the operation's [`HeldGcEpochSlots`]. Records that it has read may hold
+    /// The GC epoch has risen in the operation's [`WatchedGcSlots`]. Records that it has read may hold
     /// deleted values, and peers reject them.
     GcEpochRaised,
 }
 
 impl Input {
     /// Returns the peer or disk call that this input completes, for the request's timeline.
-    pub(super) fn completed_call_for_trace(&self, me: NodeId) -> Option<(NodeId, CallKind)> {
+    pub(super) fn completed_timeline_call(&self, me: NodeId) -> Option<(NodeId, CallKind)> {
         match self {
             Self::Reply(reply) => match &reply.body {
                 ReplyBody::Message(message) => {
@@ -113,8 +113,8 @@ pub(crate) struct OperationFlags {
     /// The client's request whose cancellation causes an [`Input::Cancel`].
     pub(crate) request: Option<RequestId>,
     /// The slots whose GC epochs cause an [`Input::GcEpochRaised`].
-    pub(crate) gc_slots: HeldGcEpochSlots,
-    pub(crate) role: Option<ExclusiveKeyRole>,
+    pub(crate) gc_slots: WatchedGcSlots,
+    pub(crate) role: Option<ExclusiveKeyOperation>,
     /// True if the operation serves another node's client. A node that shuts down waits for it.
     pub(crate) is_forwarded: bool,
     /// True if local writes count towards a quorum. Their results are then held back while the node may not
@@ -142,14 +142,14 @@ impl OperationFlags {
 
 /// The slots (256ths of the token space, each with its own GC epoch) from which an operation holds records.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum HeldGcEpochSlots {
+pub(crate) enum WatchedGcSlots {
     #[default]
     None,
     One(u8),
     All,
 }
 
-impl HeldGcEpochSlots {
+impl WatchedGcSlots {
     /// Returns the slot of one token.
     pub(crate) const fn gc_slot_of_token(token: u64) -> Self {
         Self::One(slot_of_token(token))
@@ -158,7 +158,7 @@ impl HeldGcEpochSlots {
 
 /// A role that at most one operation per node and key may have.
 #[derive(Debug)]
-pub(crate) enum ExclusiveKeyRole {
+pub(crate) enum ExclusiveKeyOperation {
     /// The Paxos proposer of a strong key.
     Proposer(RecordKey),
     /// The recovery of a corrupt record.

@@ -20,7 +20,7 @@ use quorate_ring::NodeId;
 pub(crate) use super::{
     context::Operation,
     operation_inputs::{
-        ExclusiveKeyRole, Flow, HeldGcEpochSlots, Input, OperationFlags, Reply, ReplyBody,
+        ExclusiveKeyOperation, Flow, Input, OperationFlags, Reply, ReplyBody, WatchedGcSlots,
         cancelled_error,
     },
 };
@@ -65,7 +65,7 @@ pub(crate) struct Operations {
     by_timeout: Index<Instant>,
     by_request: Index<RequestId>,
     /// The order of `TypeId`s differs between builds, so for determinism it must not affect any output.
-    by_kind: LiteMap<TypeId, Index<HeldGcEpochSlots>>,
+    by_kind: LiteMap<TypeId, Index<WatchedGcSlots>>,
     proposers: BTreeMap<RecordKey, OpHandle>,
     recoveries: BTreeMap<RecordKey, OpHandle>,
     forwarded_count: usize,
@@ -103,8 +103,12 @@ impl Operations {
             .or_default();
         of_kind.insert((tags.gc_slots, handle));
         match &tags.role {
-            Some(ExclusiveKeyRole::Proposer(key)) => self.proposers.insert(key.clone(), handle),
-            Some(ExclusiveKeyRole::Recovery(key)) => self.recoveries.insert(key.clone(), handle),
+            Some(ExclusiveKeyOperation::Proposer(key)) => {
+                self.proposers.insert(key.clone(), handle)
+            }
+            Some(ExclusiveKeyOperation::Recovery(key)) => {
+                self.recoveries.insert(key.clone(), handle)
+            }
             None => None,
         };
         self.forwarded_count += usize::from(tags.is_forwarded);
@@ -133,8 +137,8 @@ impl Operations {
             of_kind.remove(&(tags.gc_slots, handle));
         }
         match &tags.role {
-            Some(ExclusiveKeyRole::Proposer(key)) => self.proposers.remove(key),
-            Some(ExclusiveKeyRole::Recovery(key)) => self.recoveries.remove(key),
+            Some(ExclusiveKeyOperation::Proposer(key)) => self.proposers.remove(key),
+            Some(ExclusiveKeyOperation::Recovery(key)) => self.recoveries.remove(key),
             None => None,
         };
         self.forwarded_count -= usize::from(tags.is_forwarded);
@@ -158,7 +162,7 @@ impl Operations {
     fn step(&mut self, cx: &mut Cx<'_>, handle: OpHandle, input: Input) {
         self.register_spawned(cx);
         // Record the reply even if the operation has ended, or its request's timeline would blame the peer.
-        if let Some((node, kind)) = input.completed_call_for_trace(cx.cluster.me) {
+        if let Some((node, kind)) = input.completed_timeline_call(cx.cluster.me) {
             cx.out
                 .activity
                 .on_call_response(cx.now.mono, handle, node, kind);
@@ -259,7 +263,7 @@ impl Operations {
         self.register_spawned(cx);
         self.config_changes += 1;
         let is_urgent =
-            |(_, handle): &&(HeldGcEpochSlots, OpHandle)| !self.running[handle].tags.is_waiter;
+            |(_, handle): &&(WatchedGcSlots, OpHandle)| !self.running[handle].tags.is_waiter;
         let urgent = self
             .by_kind
             .values()
@@ -298,8 +302,8 @@ impl Operations {
         self.register_spawned(cx);
         let mut handles = BTreeSet::new();
         for of_kind in self.by_kind.values() {
-            handles.extend(handles_in_index(of_kind, HeldGcEpochSlots::One(slot)));
-            handles.extend(handles_in_index(of_kind, HeldGcEpochSlots::All));
+            handles.extend(handles_in_index(of_kind, WatchedGcSlots::One(slot)));
+            handles.extend(handles_in_index(of_kind, WatchedGcSlots::All));
         }
         for handle in handles {
             self.step(cx, handle, Input::GcEpochRaised);

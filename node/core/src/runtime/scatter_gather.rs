@@ -62,7 +62,7 @@ impl<C: Call, A> Gather<C, A> {
     /// from the first one's, so [`is_current_rpc`](Self::is_current_rpc) distinguishes their replies.
     pub(crate) fn new_with_separate_ids(operation: OpHandle) -> Self {
         Self {
-            id: operation.first_rpc_id().most_distant_round_id(),
+            id: operation.first_rpc_id().disjoint_sequence_id(),
             ..Self::new(operation)
         }
     }

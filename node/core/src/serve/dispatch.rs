@@ -169,7 +169,7 @@ pub(crate) fn dispatch_request(
         Request::Keys(request) => {
             let handle = cx.out.new_op_handle();
             let op =
-                start_in_cursor_generation(cx, &request.bucket, &request.cursor, |cx, bucket| {
+                start_in_bucket_of_cursor(cx, &request.bucket, &request.cursor, |cx, bucket| {
                     ListingOp::start(
                         cx,
                         handle,
@@ -187,7 +187,7 @@ pub(crate) fn dispatch_request(
             let handle = cx.out.new_op_handle();
             let deadline = cx.cluster.request_deadline(request.timeout_ms);
             let op =
-                start_in_cursor_generation(cx, &request.bucket, &request.cursor, |cx, bucket| {
+                start_in_bucket_of_cursor(cx, &request.bucket, &request.cursor, |cx, bucket| {
                     QueryOp::start(
                         cx,
                         handle,
@@ -239,7 +239,7 @@ pub(crate) fn dispatch_request(
 
 /// Calls `start` on the bucket `name`, and then on its hidden generations until one accepts the cursor. So a
 /// listing or query continues in the generation in which it began, even after a bulk load's swap.
-fn start_in_cursor_generation<T>(
+fn start_in_bucket_of_cursor<T>(
     cx: &mut Cx<'_>,
     name: &str,
     cursor: &Bytes,

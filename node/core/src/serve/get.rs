@@ -27,7 +27,7 @@ use crate::{
 };
 
 /// Returns the rules of a read with these options.
-pub(crate) fn build_quorum_read_rules(
+pub(crate) fn build_read_rules(
     cx: &Cx<'_>,
     bucket: &Bucket,
     r: Option<u8>,
@@ -46,7 +46,7 @@ pub(crate) fn build_quorum_read_rules(
     };
     Ok(ReadRules {
         threshold,
-        scope: QuorumSiteScope::entry_node_site_only(cx.cluster.me),
+        scope: QuorumSiteScope::client_site_only(cx.cluster.me),
         sloppy: info.sloppy,
         must_prove_absence: true,
         all_conflicts: false,
@@ -61,7 +61,7 @@ pub(crate) fn validate_and_start(
     deadline: Instant,
 ) -> Result<(), ErrorBody> {
     let (bucket, record_key) = resolve_bucket_and_key(cx, &get.bucket, &get.key, &get.sort)?;
-    let mut rules = build_quorum_read_rules(cx, &bucket, get.r, get.pr)?;
+    let mut rules = build_read_rules(cx, &bucket, get.r, get.pr)?;
     if get.sites.is_some() && !bucket.mode_rules().has_tunable_quorums() {
         return Err(strong_quorum_option_error(&bucket));
     }
@@ -76,7 +76,7 @@ pub(crate) fn validate_and_start(
     } else {
         session_version_vector(cx, &record_key, get)?
     };
-    start_after_change_notice(cx, origin, record_key, rules, seen, Nodes::new(), deadline)
+    start_read_op(cx, origin, record_key, rules, seen, Nodes::new(), deadline)
 }
 
 /// Starts a strict majority read for a feed. The result is at least as new as the copies on `notifiers`.
@@ -89,12 +89,12 @@ pub(crate) fn start_for_feed(
 ) -> Result<(), ErrorBody> {
     let rules = ReadRules {
         threshold: Threshold::Majority,
-        scope: QuorumSiteScope::entry_node_site_only(cx.cluster.me),
+        scope: QuorumSiteScope::client_site_only(cx.cluster.me),
         sloppy: false,
         must_prove_absence: true,
         all_conflicts: false,
     };
-    start_after_change_notice(
+    start_read_op(
         cx,
         origin,
         record_key,
@@ -113,7 +113,7 @@ pub(crate) fn start(
     rules: ReadRules,
     deadline: Instant,
 ) -> Result<(), ErrorBody> {
-    start_after_change_notice(
+    start_read_op(
         cx,
         origin,
         record_key,
@@ -124,7 +124,7 @@ pub(crate) fn start(
     )
 }
 
-fn start_after_change_notice(
+fn start_read_op(
     cx: &mut Cx<'_>,
     origin: Origin,
     record_key: RecordKey,

@@ -32,7 +32,7 @@ use self::{
     apply_locally::LocalApplyPhase,
     coordinator_state::{NextStep, PreReadResult},
     forward::ForwardOp,
-    pre_read_phase::PreReadOrLeaseWait,
+    pre_read_phase::WritePreparation,
     replicate::{RecordSender, ReplicationPhase},
     response::AppliedWrite,
 };
@@ -45,7 +45,7 @@ use crate::{
     replica::{Job, JobResult, LocalRecord, Rejection},
     runtime::{
         context::{Cx, Origin},
-        operation_table::{Flow, HeldGcEpochSlots, Input, Operation, OperationFlags, Operations},
+        operation_table::{Flow, Input, Operation, OperationFlags, Operations, WatchedGcSlots},
     },
 };
 
@@ -62,7 +62,7 @@ pub(crate) struct WriteOp {
     reason = "every successful write reaches the largest phase"
 )]
 enum WritePhase {
-    Preparing(PreReadOrLeaseWait),
+    Preparing(WritePreparation),
     Applying(LocalApplyPhase),
     Replicating(ReplicationPhase, AppliedWrite),
 }
@@ -78,7 +78,7 @@ fn pre_read_if_needed(
     cx: &mut Cx<'_>,
     coordinator: &mut Coordinator,
 ) -> Result<WritePhase, ErrorBody> {
-    Ok(match PreReadOrLeaseWait::start_read(cx, coordinator)? {
+    Ok(match WritePreparation::start_read(cx, coordinator)? {
         Some(reading) => WritePhase::Preparing(reading),
         None => apply_on_local_replica(cx, coordinator, PreReadResult::NO_PRE_READ),
     })
@@ -92,7 +92,7 @@ fn apply_on_local_replica(
 ) -> WritePhase {
     match LocalApplyPhase::submit_write_job(cx, coordinator, read) {
         Some(local) => WritePhase::Applying(local),
-        None => WritePhase::Preparing(PreReadOrLeaseWait::await_timestamp_lease(cx)),
+        None => WritePhase::Preparing(WritePreparation::await_timestamp_lease(cx)),
     }
 }
 
@@ -121,7 +121,8 @@ impl WriteOp {
         if let WritePhase::Replicating(replication, applied) = &mut self.phase
             && replication.check_ready_to_acknowledge(cx)
         {
-            let reply = applied.acknowledge_to_client(cx, &self.coordinator, replication.acks());
+            let reply =
+                applied.record_ack_and_build_reply(cx, &self.coordinator, replication.acks());
             cx.reply(self.coordinator.origin, Response::Written(reply));
             return Flow::Finished;
         }
@@ -245,7 +246,7 @@ impl WriteOp {
     fn fail_at_deadline(&self, cx: &mut Cx<'_>) -> Flow {
         let coordinator = &self.coordinator;
         let error = match &self.phase {
-            WritePhase::Preparing(PreReadOrLeaseWait::Reading { .. }) => {
+            WritePhase::Preparing(WritePreparation::Reading { .. }) => {
                 errors::pre_read_timeout_error(coordinator)
             }
             WritePhase::Replicating(replication, applied) => {
@@ -273,7 +274,7 @@ impl WriteOp {
 
     /// Continues the write with the key's replicas in a new cluster configuration.
     fn on_config_changed(&mut self, cx: &mut Cx<'_>) -> Flow {
-        if let Err(error) = self.coordinator.check_bucket_id_and_ticket(cx)
+        if let Err(error) = self.coordinator.check_bucket_write_guard(cx)
             && self.try_cancel(cx)
         {
             return cx.fail_with(self.coordinator.origin, error);
@@ -329,7 +330,7 @@ impl Operation for WriteOp {
 
     fn operation_flags(&self) -> OperationFlags {
         OperationFlags {
-            gc_slots: HeldGcEpochSlots::gc_slot_of_token(self.coordinator.write.record_key.token),
+            gc_slots: WatchedGcSlots::gc_slot_of_token(self.coordinator.write.record_key.token),
             is_forwarded: matches!(self.coordinator.origin, Origin::Peer { .. }),
             counts_local_acks: true,
             ..OperationFlags::cancellable_by(self.coordinator.origin)

@@ -53,7 +53,7 @@ pub(crate) fn paxos_quorum(cx: &Cx<'_>, record_key: &RecordKey) -> Quorum {
     cx.cluster.joint_quorum(
         record_key,
         Threshold::Majority,
-        QuorumSiteScope::entry_node_site_only(cx.cluster.me),
+        QuorumSiteScope::client_site_only(cx.cluster.me),
     )
 }
 
@@ -111,7 +111,7 @@ fn reproposal_request(
     ClientWrite { principal, request }
 }
 
-fn emit_paxos_step_event(cx: &mut Cx<'_>, step: PaxosStep) {
+fn emit_paxos_event(cx: &mut Cx<'_>, step: PaxosStep) {
     cx.out.emit_event(Event::Paxos { step });
 }
 
@@ -147,7 +147,7 @@ pub(crate) fn to_get_reply(
         contacted: count(contacted),
         responded: count(responded),
         fallbacks: 0,
-        replicas: cx.cluster.replica_count_for_clients(key.bucket),
+        replicas: cx.cluster.site_replicas_above_default(key.bucket),
         version: Some(number),
         background_share: None,
         digest: None,

@@ -260,7 +260,7 @@ fn departed_fallback_gets_no_second_hint() {
 }
 
 #[test]
-fn hint_is_resent_after_config_change() {
+fn put_resends_unacked_hint_across_config_change() {
     let mut fixture = Fixture::new(4);
     let put = fixture.put(&fixture.key_by_ownership(true), |write| write.w = Some(2));
     fixture.advance_ms(1_500);

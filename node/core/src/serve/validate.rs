@@ -108,7 +108,7 @@ pub(crate) fn validate(
     request: &mut WriteRequest,
     source: WriteSource,
 ) -> Result<ValidWrite, ErrorBody> {
-    restore::check_restore_authorization(cx, request, source)?;
+    restore::validate_restore_request(cx, request, source)?;
     match (source, &request.value) {
         (WriteSource::Put, None) => return Err(invalid_argument_error("a put needs a value")),
         (WriteSource::Delete, Some(_)) => {
@@ -132,8 +132,8 @@ pub(crate) fn validate(
     let guard = request.guard;
     cx.cluster
         .catalogue
-        .check_expected_id_or_ticket(&bucket, guard)?;
-    require_absent_if_read_absent(&bucket, request);
+        .check_write_target_is_current(&bucket, guard)?;
+    infer_if_absent_condition(&bucket, request);
     if request.update == UpdateKind::Add {
         if !bucket.info.sorted {
             return Err(unsorted_bucket_error(&bucket));
@@ -208,7 +208,7 @@ pub(crate) fn validate(
 }
 
 /// Makes a strong write conditional on absence if it is based on a read that found no key.
-fn require_absent_if_read_absent(bucket: &Bucket, request: &mut WriteRequest) {
+fn infer_if_absent_condition(bucket: &Bucket, request: &mut WriteRequest) {
     if request.basis == Some(WriteBasis::MissingKey)
         && matches!(bucket.mode_rules().protocol, ReplicationProtocol::Consensus)
         && request.condition == Condition::None
@@ -365,9 +365,9 @@ fn validate_strong(
         value_bytes_max: parts.bucket.info.value_bytes_max as usize,
         may_run_elsewhere: timing.retry.may_be_retry(),
         dedup_proof: if timing.retry.may_be_retry() {
-            apply::NotARetryProof::SendTimeOnly
+            apply::RetryDedupEvidence::SendTimeOnly
         } else {
-            apply::NotARetryProof::StateUnchanged
+            apply::RetryDedupEvidence::StateUnchanged
         },
         sent_ms: timing.sent_ms.unwrap_or(0),
     };

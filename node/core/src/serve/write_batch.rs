@@ -93,7 +93,7 @@ impl BatchEntry {
         let quorum = cluster.joint_quorum(
             key,
             write.threshold,
-            QuorumSiteScope::entry_node_site_only(cluster.me),
+            QuorumSiteScope::client_site_only(cluster.me),
         );
         let reaches = |node| cluster.can_reach(node);
         let needs_hint = write.sloppy
@@ -336,7 +336,7 @@ impl WriteBatchOp {
                 && let Ok(mut intent) =
                     entry
                         .write
-                        .build_write_intent(cx, Some(VersionSet::new()), entry.gc_epoch)
+                        .build_client_write_job(cx, Some(VersionSet::new()), entry.gc_epoch)
             {
                 intent.is_known_absent = true;
                 let job = Job::Coordinate(Box::new(intent));

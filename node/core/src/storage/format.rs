@@ -79,7 +79,7 @@ const RECENT_OP_BYTES_MIN: usize = OpHash::BYTES + 4 + 1;
 const RECENT_OP_BYTES_TYPICAL: usize = OpHash::BYTES + 4 + 2;
 /// A delta is sent only if it saves this many bytes, and a fifth of the record. Otherwise the second
 /// encoding, and the risk of a missing base, cost more than it gains.
-const SENT_DELTA_SAVINGS_MIN: usize = 128;
+const DELTA_SAVED_BYTES_MIN: usize = 128;
 
 /// The record of a key on a replica.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -150,7 +150,7 @@ pub fn encode_delta(key: &RecordKey, delta: Delta, record_bytes: usize) -> Optio
     let Delta { base, partial } = delta;
     let bytes = estimated_size(&partial) + codec::estimated_vector_size(&base);
     let is_worth =
-        !base.is_empty() && bytes + SENT_DELTA_SAVINGS_MIN.max(record_bytes / 5) <= record_bytes;
+        !base.is_empty() && bytes + DELTA_SAVED_BYTES_MIN.max(record_bytes / 5) <= record_bytes;
     is_worth.then(|| encode_record_or_delta(key, &Record::from_version_set(partial), &base).bytes)
 }
 
@@ -191,7 +191,7 @@ pub(crate) fn encode_and_share_buffer(key: &RecordKey, record: &mut Record) -> B
     }
     if strong_state_of(record.version_set.mode()).is_none() {
         let recent = record.version_set.recent_ops_mut();
-        recent.share_segment_buffer(bytes.slice(next_chunk..));
+        recent.replace_segment_buffer(bytes.slice(next_chunk..));
     }
     bytes
 }
@@ -218,7 +218,7 @@ const fn is_stored_as_chunk(value: &Bytes, siblings: usize) -> bool {
 fn chunks_of(version_set: &VersionSet) -> SmallVec<[Bytes; 2]> {
     let siblings = version_set.siblings();
     let count = siblings.len();
-    let stored = siblings.filter(|_| !version_set.rules().has_derived_sibling());
+    let stored = siblings.filter(|_| !version_set.rules().has_computed_value());
     let values = stored.filter_map(|(_, sibling)| sibling.value.as_ref());
     let segment = match strong_state_of(version_set.mode()) {
         Some(state) => strong::encode_op_segment(state),
@@ -263,7 +263,7 @@ fn encode_record_or_delta(key: &RecordKey, record: &Record, base: &VersionVector
         record_chunks::put_chunk_list(&mut out, &chunks);
     }
     let nothing = VersionSet::new();
-    let versions = if version_set.rules().has_derived_sibling() {
+    let versions = if version_set.rules().has_computed_value() {
         &nothing
     } else {
         version_set
@@ -345,7 +345,7 @@ fn estimated_size(version_set: &VersionSet) -> usize {
         ModeState::Siblings | ModeState::Lww { .. } => 0,
         ModeState::Strong { state, .. } => strong::estimated_size(state),
         ModeState::Counter(state) => counter::estimated_size(state),
-        ModeState::Document(state) => document::estimated_bytes_beyond_json(state),
+        ModeState::Document(state) => document::estimated_metadata_bytes(state),
     };
     HEADER_BYTES
         + codec::estimated_vector_size(version_set.version_vector())

@@ -91,7 +91,7 @@ impl GcEpochs {
     /// Returns the GC epoch to send with a forwarded client request for `slot`. A request carries none of
     /// this node's old records, so a node that has left the ring may use the newer value that others
     /// reported.
-    pub(crate) fn epoch_for_requests(&self, slot: u8) -> GcEpoch {
+    pub(crate) fn epoch_for_forwarded_writes(&self, slot: u8) -> GcEpoch {
         let reported = self.rejected_slots.get(&slot).copied().unwrap_or_default();
         self.epoch_of_slot(slot).max(reported)
     }
@@ -118,17 +118,17 @@ impl GcEpochs {
 
     /// Prepares to raise the GC epochs of all slots, because a member was suspended in this
     /// ring epoch. Returns the encoded GC epochs, which the caller must store durably before
-    /// `commit_raise_all`.
-    pub(crate) fn prepare_raise_all(&mut self, epoch: RingEpoch) -> Bytes {
+    /// `commit_raise_all_epochs`.
+    pub(crate) fn prepare_raise_all_epochs(&mut self, epoch: RingEpoch) -> Bytes {
         for pending in &mut self.pending {
             *pending = pending.after_member_suspension(epoch).max(*pending);
         }
         self.to_bytes()
     }
 
-    /// Puts the GC epochs that [`prepare_raise_all`](Self::prepare_raise_all) has prepared into force.
-    /// Returns the slots whose GC epoch has risen.
-    pub(crate) fn commit_raise_all(&mut self, epoch: RingEpoch) -> Vec<u8> {
+    /// Puts the GC epochs that [`prepare_raise_all_epochs`](Self::prepare_raise_all_epochs) has prepared into
+    /// force. Returns the slots whose GC epoch has risen.
+    pub(crate) fn commit_raise_all_epochs(&mut self, epoch: RingEpoch) -> Vec<u8> {
         let mut slots: Vec<u8> = (0..=u8::MAX).collect();
         slots.retain(|slot| {
             self.commit_epoch_raise(
@@ -228,17 +228,21 @@ mod tests {
         let mut gc_epochs = GcEpochs::default();
         let high = GcEpoch::ZERO.next(RingEpoch::new(9));
         gc_epochs.prepare_epoch_raise(7, high);
-        let record = gc_epochs.prepare_raise_all(RingEpoch::new(4));
+        let record = gc_epochs.prepare_raise_all_epochs(RingEpoch::new(4));
         let read = GcEpochs::from_bytes(&record).unwrap();
         assert_eq!(
             (read.epoch_of_slot(7), read.epoch_of_slot(8).get()),
             (high, 4 << 32)
         );
         assert_eq!(
-            gc_epochs.commit_raise_all(RingEpoch::new(4)).len(),
+            gc_epochs.commit_raise_all_epochs(RingEpoch::new(4)).len(),
             TOKEN_SLOT_COUNT
         );
-        assert!(gc_epochs.commit_raise_all(RingEpoch::new(4)).is_empty());
+        assert!(
+            gc_epochs
+                .commit_raise_all_epochs(RingEpoch::new(4))
+                .is_empty()
+        );
     }
 
     #[test]
@@ -263,15 +267,18 @@ mod tests {
         let suspended = |before: GcEpoch| {
             let mut gc_epochs = GcEpochs::default();
             gc_epochs.commit_epoch_raise(7, before);
-            gc_epochs.commit_raise_all(RingEpoch::new(5));
-            gc_epochs.commit_raise_all(RingEpoch::new(6));
+            gc_epochs.commit_raise_all_epochs(RingEpoch::new(5));
+            gc_epochs.commit_raise_all_epochs(RingEpoch::new(6));
             gc_epochs.epoch_of_slot(7)
         };
         assert!(gc_epochs.may_adopt_peer_epoch(suspended(before)));
         assert!(!gc_epochs.may_adopt_peer_epoch(suspended(since)));
         gc_epochs.mark_slot_data_stale(7, since);
         assert_eq!(
-            (gc_epochs.epoch_of_slot(7), gc_epochs.epoch_for_requests(7)),
+            (
+                gc_epochs.epoch_of_slot(7),
+                gc_epochs.epoch_for_forwarded_writes(7)
+            ),
             (GcEpoch::ZERO, since)
         );
         gc_epochs.clear_left_ring();

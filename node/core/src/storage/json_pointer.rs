@@ -56,7 +56,7 @@ pub(crate) fn extract_fields<'a>(document: &'a [u8], pointers: &[&str]) -> Vec<F
 
 /// The pointers that lead through one child of an object or array.
 #[derive(Default)]
-struct PointersThroughChild<'a, 'p> {
+struct PointerPrefixGroup<'a, 'p> {
     name: String,
     /// The name as a position in an array, if it is a number.
     position: Option<usize>,
@@ -95,7 +95,7 @@ fn resolve_pointers<'a>(json: &'a str, pointers: &[&str]) -> Vec<FieldLookup<'a>
 }
 
 /// False if the path runs into a non-null scalar, or applies a field name to a non-empty array.
-fn can_descend_into(json: &str, group: &PointersThroughChild<'_, '_>) -> bool {
+fn can_descend_into(json: &str, group: &PointerPrefixGroup<'_, '_>) -> bool {
     let json = json.trim();
     match json.strip_prefix('[') {
         Some(elements) => group.position.is_some() || elements.trim_start() == "]",
@@ -104,8 +104,8 @@ fn can_descend_into(json: &str, group: &PointersThroughChild<'_, '_>) -> bool {
 }
 
 /// Groups the pointers by their first name.
-fn group_by_first_segment<'a, 'p>(pointers: &[&'p str]) -> Vec<PointersThroughChild<'a, 'p>> {
-    let mut groups: Vec<PointersThroughChild<'a, 'p>> = Vec::new();
+fn group_by_first_segment<'a, 'p>(pointers: &[&'p str]) -> Vec<PointerPrefixGroup<'a, 'p>> {
+    let mut groups: Vec<PointerPrefixGroup<'a, 'p>> = Vec::new();
     for (slot, pointer) in pointers.iter().enumerate() {
         let Some(path) = pointer.strip_prefix('/') else {
             continue;
@@ -114,10 +114,10 @@ fn group_by_first_segment<'a, 'p>(pointers: &[&'p str]) -> Vec<PointersThroughCh
         let name = name.replace("~1", "/").replace("~0", "~");
         let known = groups.iter().position(|group| group.name == name);
         let at = known.unwrap_or_else(|| {
-            groups.push(PointersThroughChild {
+            groups.push(PointerPrefixGroup {
                 position: name.parse().ok(),
                 name,
-                ..PointersThroughChild::default()
+                ..PointerPrefixGroup::default()
             });
             groups.len() - 1
         });
@@ -130,7 +130,7 @@ fn group_by_first_segment<'a, 'p>(pointers: &[&'p str]) -> Vec<PointersThroughCh
 /// Validates `json`, and stores in each pointer group the child value that its name selects.
 fn find_selected_child_values<'a>(
     json: &'a str,
-    groups: &mut [PointersThroughChild<'a, '_>],
+    groups: &mut [PointerPrefixGroup<'a, '_>],
 ) -> serde_json::Result<()> {
     let mut parser = Deserializer::from_str(json);
     if json.trim_start().starts_with(['{', '[']) {
@@ -145,7 +145,7 @@ fn find_selected_child_values<'a>(
 #[derive(Deserialize)]
 struct FieldName<'a>(#[serde(borrow)] Cow<'a, str>);
 
-struct ChildValueVisitor<'b, 'a, 'p>(&'b mut [PointersThroughChild<'a, 'p>]);
+struct ChildValueVisitor<'b, 'a, 'p>(&'b mut [PointerPrefixGroup<'a, 'p>]);
 
 impl<'a> Visitor<'a> for ChildValueVisitor<'_, 'a, '_> {
     type Value = ();

@@ -121,7 +121,7 @@ impl Gap {
     /// A gap that equals an earlier one would be closed by the refill of the earlier loss, which may already
     /// have passed the newly lost records. So the gap is widened, or split if it has all tokens.
     #[must_use]
-    pub fn cover_with_distinct_gaps(mut self, earlier: &BTreeSet<Self>) -> Vec<Self> {
+    pub fn widen_until_unique(mut self, earlier: &BTreeSet<Self>) -> Vec<Self> {
         while earlier.contains(&self) {
             if self.last < u64::MAX {
                 self.last += 1;
@@ -132,8 +132,8 @@ impl Gap {
                 lower.last = u64::MAX / 2;
                 upper.first = lower.last + 1;
                 return [
-                    lower.cover_with_distinct_gaps(earlier),
-                    upper.cover_with_distinct_gaps(earlier),
+                    lower.widen_until_unique(earlier),
+                    upper.widen_until_unique(earlier),
                 ]
                 .concat();
             }
@@ -215,7 +215,7 @@ mod tests {
         for lost in [GAP, Gap::new(1, u64::MAX), Gap::new(0, u64::MAX)] {
             let mut earlier = BTreeSet::new();
             for _ in 0..5 {
-                let gaps = lost.cover_with_distinct_gaps(&earlier);
+                let gaps = lost.widen_until_unique(&earlier);
                 assert!(gaps[0].first <= lost.first && lost.last <= gaps[gaps.len() - 1].last);
                 assert!(gaps.windows(2).all(|two| two[1].first - 1 <= two[0].last));
                 assert!(gaps.into_iter().all(|gap| earlier.insert(gap)));

@@ -167,11 +167,7 @@ impl KeyCommand {
 
     /// Returns the command that writes the destination of `COPY`. `stored` is the encoded source value.
     #[must_use]
-    pub fn write_copy_destination(
-        stored: Bytes,
-        expires_at_ms: Option<u64>,
-        replaces: bool,
-    ) -> Self {
+    pub fn for_copy_destination(stored: Bytes, expires_at_ms: Option<u64>, replaces: bool) -> Self {
         Self::from_closure(true, stored.len(), move |entry, _| {
             if entry.value.is_some() && !replaces {
                 return Reply::from_bool(false);

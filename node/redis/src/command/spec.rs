@@ -162,7 +162,7 @@ impl CommandSpec {
 
     /// Returns the call's key if the whole call can run in that one key's queue, and `None` otherwise.
     #[must_use]
-    pub fn key_if_single_key_call<'a>(&self, argv: &'a [Bytes]) -> Option<&'a Bytes> {
+    pub fn sole_key<'a>(&self, argv: &'a [Bytes]) -> Option<&'a Bytes> {
         let mut keys = self.extract_keys(argv)?;
         let first = keys.next()?;
         match self.handler {
@@ -187,13 +187,13 @@ impl CommandSpec {
         let CommandHandler::Key(apply, split) = self.handler else {
             return None;
         };
-        let mut step = self.partial_key_command(apply, args.to_vec());
+        let mut step = self.command_for_one_key(apply, args.to_vec());
         step.wraps_reply = split.reply_combiner() == Some(ReplyCombiner::Array);
         Some(step)
     }
 
     /// Builds the [`KeyCommand`] for one of the call's keys. The caller combines the replies.
-    pub(crate) fn partial_key_command(&self, apply: CommandFn, args: Argv) -> KeyCommand {
+    pub(crate) fn command_for_one_key(&self, apply: CommandFn, args: Argv) -> KeyCommand {
         let effect = (self.effect)(&args);
         let mut step = KeyCommand::new(apply, args, self.may_write(), effect);
         step.repeats_elements = self.cost == CpuCostModel::Count;

@@ -253,7 +253,7 @@ fn large_batches_values_and_patterns_are_not_cheap() {
             value: Some(vec![0; bytes].into()),
             ..FakeStrongKey::default()
         };
-        queue.is_advance_cheap(Some(&register.respond(&read)))
+        queue.can_advance_inline(Some(&register.respond(&read)))
     };
     assert!(is_cheap("bitcount k", 1, 10_000));
     assert!(!is_cheap("bitcount k", 100, 10_000));
@@ -574,7 +574,7 @@ fn until_deferred(
     register: &mut FakeStrongKey,
     mut response: Option<Response>,
     deadline: Option<&Arc<ManualDeadline>>,
-) -> (FinishedJobs, Option<(ScriptDeferReason, Request)>) {
+) -> (FinishedJobs, Option<(DeferralReason, Request)>) {
     let mut env = CommandEnv::new(1);
     let mut done = Vec::new();
     loop {
@@ -584,7 +584,7 @@ fn until_deferred(
         });
         let progress = queue.advance(response, &mut env);
         done.extend(progress.done);
-        match (progress.request, queue.deferred_submission()) {
+        match (progress.request, queue.take_deferred_job()) {
             (None, _) => return (done, None),
             (Some(read), Some((_, reason))) => return (done, Some((reason, read))),
             (Some(request), None) => response = Some(register.respond(&request)),
@@ -609,7 +609,7 @@ fn slow_transaction_is_rolled_back_and_retried_in_order() {
     }
     let (done, deferred) = until_deferred(&mut queue, &mut register, None, Some(&deadline));
     let (reason, read) = deferred.unwrap();
-    assert_eq!((done.len(), reason), (1, ScriptDeferReason::Time));
+    assert_eq!((done.len(), reason), (1, DeferralReason::Time));
     assert_eq!(register.value, Some("a".into()));
 
     let response = Some(register.respond(&read));
@@ -630,7 +630,7 @@ fn transaction_without_reply_memory_fails_alone() {
     let (_, deferred) = until_deferred(&mut queue, &mut register, None, None);
     assert_eq!(
         deferred.unwrap().0,
-        ScriptDeferReason::Memory(2 * size_of::<Reply>() + 4)
+        DeferralReason::Memory(2 * size_of::<Reply>() + 4)
     );
 
     let rejection = Response::Error(ErrorBody::new(ErrorCode::Overloaded, "full"));

@@ -150,7 +150,7 @@ fn insert_checks_in_code(code: &[InstructionWord]) -> Option<Vec<(InstructionWor
             }
         }
         if opcode.jumps {
-            let offset = i32::from_le_bytes(*word) >> jump_offset_bit_position(*word);
+            let offset = i32::from_le_bytes(*word) >> jump_offset_shift(*word);
             let target = (at + 1).checked_add_signed(offset.try_into().ok()?)?;
             let most = arriving.get_mut(target)?;
             *most = operators.max(*most);
@@ -171,12 +171,12 @@ fn insert_checks_in_code(code: &[InstructionWord]) -> Option<Vec<(InstructionWor
 }
 
 /// Returns the bit position of the offset within a jump instruction.
-const fn jump_offset_bit_position(jump: InstructionWord) -> u32 {
+const fn jump_offset_shift(jump: InstructionWord) -> u32 {
     if jump[0] == LONG_JUMP_OPCODE { 8 } else { 16 }
 }
 
 fn with_jump_offset(jump: InstructionWord, offset: i32) -> Option<InstructionWord> {
-    let unit = 1 << jump_offset_bit_position(jump);
+    let unit = 1 << jump_offset_shift(jump);
     let rest = i32::from_le_bytes(jump) & (unit - 1);
     Some((offset.checked_mul(unit)? | rest).to_le_bytes())
 }

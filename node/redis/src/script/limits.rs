@@ -13,7 +13,7 @@ const STEPS_MAX: usize = 5_000_000;
 pub(super) const BYTES_PER_CPU_STEP: usize = 128;
 /// Each interrupt costs one extra step per this many bytes of the script's bytecode. This covers long
 /// stretches of code without calls, loops or operators, which trigger no interrupt.
-const BYTECODE_PER_STEP: usize = 4_096;
+const CODE_BYTES_PER_STEP: usize = 4_096;
 /// The size of the heap below which garbage is not collected.
 const GC_HEAP_BYTES_MIN: usize = 2 << 20;
 /// The maximum bytes of a script's reply, of a JSON text, and of all its commands with their replies.
@@ -40,7 +40,7 @@ impl ScriptResourceMeter {
     /// Returns a meter for a script with this much bytecode.
     pub(super) fn new(code_bytes: usize, is_late: Box<dyn Fn() -> bool>) -> Self {
         Self {
-            extra_steps: code_bytes / BYTECODE_PER_STEP,
+            extra_steps: code_bytes / CODE_BYTES_PER_STEP,
             is_late: Some(is_late),
             ..Self::default()
         }
@@ -89,7 +89,7 @@ impl ScriptResourceMeter {
     /// Handles a Luau interrupt: charges one step, plus the memory allocated since the previous interrupt.
     ///
     /// Garbage collection runs only here, because automatic runs would hide allocations from the meter.
-    pub(super) fn charge_step_and_heap_growth(&mut self, lua: &Lua) -> Result<()> {
+    pub(super) fn on_vm_interrupt(&mut self, lua: &Lua) -> Result<()> {
         let before = std::mem::replace(&mut self.heap_bytes, lua.used_memory());
         self.charge_steps(
             1 + self.extra_steps + self.heap_bytes.saturating_sub(before) / BYTES_PER_CPU_STEP,

@@ -20,7 +20,7 @@ use crate::{
 const CALLS_MAX: usize = 100_000;
 
 /// A script's access to its key.
-pub(super) struct ScriptKeyState {
+pub(super) struct RedisCallContext {
     key: Option<Bytes>,
     /// A working copy of the key's state. Its `changed` flag reflects only this script's writes.
     pub(super) state: KeyState,
@@ -32,7 +32,7 @@ pub(super) struct ScriptKeyState {
     command_budget: HostAllocationBudget,
 }
 
-impl ScriptKeyState {
+impl RedisCallContext {
     pub(super) fn new(
         key: Option<&Bytes>,
         state: &KeyState,
@@ -119,7 +119,7 @@ impl ScriptKeyState {
         let is_forbidden = command.may_write() && !self.writes;
         match command.handler {
             CommandHandler::Key(apply, split) => {
-                self.check_only_declared_key(
+                self.check_keys_match_script_key(
                     split.split_arguments(arguments).map(|part| &part[0]),
                     meter,
                 )?;
@@ -128,7 +128,7 @@ impl ScriptKeyState {
                 }
                 let mut replies = Vec::new();
                 for part in split.split_arguments(arguments) {
-                    let step = command.partial_key_command(apply, part[1..].to_vec());
+                    let step = command.command_for_one_key(apply, part[1..].to_vec());
                     replies.push(self.run_key_command(
                         &step,
                         self.estimate_cpu_steps(command, &part[1..]),
@@ -142,7 +142,7 @@ impl ScriptKeyState {
             }
             // A script cannot wait, so a blocking pop makes one attempt.
             CommandHandler::Pop(pop) => {
-                self.check_only_declared_key(
+                self.check_keys_match_script_key(
                     command.extract_keys(argv).into_iter().flatten(),
                     meter,
                 )?;
@@ -204,7 +204,7 @@ impl ScriptKeyState {
         elements + bytes.saturating_mul(passes) / BYTES_PER_CPU_STEP
     }
 
-    fn check_only_declared_key<'a>(
+    fn check_keys_match_script_key<'a>(
         &self,
         mut keys: impl Iterator<Item = &'a Bytes>,
         meter: &mut ScriptResourceMeter,

@@ -17,7 +17,7 @@ use super::{
     interrupt_checks, json,
     limits::{BYTES_PER_CPU_STEP, HostAllocationBudget, MEMORY_BYTES_MAX, ScriptResourceMeter},
     lua_conversion::{self, LuaReplyConverter},
-    redis_call::ScriptKeyState,
+    redis_call::RedisCallContext,
 };
 use crate::{resp::Reply, value::KeyState};
 
@@ -79,7 +79,7 @@ pub(super) fn run(
     bytecode: &[u8],
     keys: &[Bytes],
     args: &[Bytes],
-    access: ScriptKeyState,
+    access: RedisCallContext,
     meter: ScriptResourceMeter,
 ) -> ScriptOutcome {
     // Take the VM out of the thread-local cache, so that it is not reused after a panic.
@@ -115,7 +115,7 @@ pub(super) fn run(
 
 /// The state of the script that is running.
 struct RunningScriptState {
-    access: ScriptKeyState,
+    access: RedisCallContext,
     meter: ScriptResourceMeter,
     /// The line of the error that the script has not caught.
     line: Option<usize>,
@@ -197,7 +197,7 @@ impl LuaVm {
         let metered = Rc::clone(&running);
         lua.set_interrupt(move |lua| {
             if let Some(run) = &mut *metered.borrow_mut() {
-                run.meter.charge_step_and_heap_growth(lua)?;
+                run.meter.on_vm_interrupt(lua)?;
             }
             Ok(VmState::Continue)
         });

@@ -142,7 +142,7 @@ impl AdmissionControl {
         self.port_connections(port).addresses.total
     }
 
-    pub(super) const fn lacks_memory_for_more(&self, present: usize) -> bool {
+    pub(super) const fn is_at_low_memory_limit(&self, present: usize) -> bool {
         present >= LOW_MEMORY_CONNECTIONS_MAX && self.is_short_of_memory
     }
 
@@ -160,9 +160,9 @@ impl AdmissionControl {
 
     /// True if a TCP port may accept a connection now. Otherwise tries to free a socket.
     pub(super) fn make_room_for_socket(&mut self, port: Port, now: Instant) -> bool {
-        let full_ports = self.ports_out_of_sockets(port);
+        let full_ports = self.ports_at_socket_limit(port);
         if let Some((count, oldest)) =
-            self.account_with_most_connections(full_ports, |port| &port.addresses)
+            self.top_eviction_candidate(full_ports, |port| &port.addresses)
         {
             let grace = if count > UNAUTHENTICATED_PER_ADDRESS {
                 SHORT_EVICTION_GRACE
@@ -178,9 +178,8 @@ impl AdmissionControl {
 
     /// Returns whether a QUIC handshake may begin. May abort an unauthenticated connection to allow it.
     pub(super) fn make_room_for_handshake(&mut self, address: IpAddr, now: Instant) -> bool {
-        let full_ports = self.ports_out_of_sockets(Port::Quic);
-        let Some((count, oldest)) =
-            self.account_with_most_connections(full_ports, |port| &port.addresses)
+        let full_ports = self.ports_at_socket_limit(Port::Quic);
+        let Some((count, oldest)) = self.top_eviction_candidate(full_ports, |port| &port.addresses)
         else {
             return true;
         };
@@ -188,7 +187,7 @@ impl AdmissionControl {
             .port_connections(Port::Quic)
             .addresses
             .ranks
-            .get(&address_for_quota(address))
+            .get(&ipv4_or_ipv6_prefix(address))
             .map_or(0, BTreeSet::len);
         let replaces =
             own < count.min(UNAUTHENTICATED_PER_ADDRESS) || oldest.since + EVICTION_GRACE <= now;
@@ -199,12 +198,12 @@ impl AdmissionControl {
     }
 
     /// Returns the ports that compete with `port` for sockets, or an empty slice if a socket is free.
-    fn ports_out_of_sockets(&self, port: Port) -> &'static [Port] {
+    fn ports_at_socket_limit(&self, port: Port) -> &'static [Port] {
         let spare = self.limits.extra_unauthenticated_slots(port);
         let sockets = self.port_connections(Port::Http).open_count
             + self.port_connections(Port::Redis).open_count;
         if self.port_connections(port).open_count >= self.limits.max_for_port(port) + spare
-            || self.lacks_memory_for_more(self.unauthenticated_count(port))
+            || self.is_at_low_memory_limit(self.unauthenticated_count(port))
         {
             port.as_slice()
         } else if port != Port::Quic && sockets >= self.limits.sockets + 2 * spare {
@@ -215,11 +214,11 @@ impl AdmissionControl {
     }
 
     /// Returns the ports that compete with `port` for user slots, or an empty slice if a slot is free.
-    fn ports_out_of_user_slots(&self, port: Port) -> &'static [Port] {
+    fn ports_at_user_limit(&self, port: Port) -> &'static [Port] {
         let users = &self.port_connections(port).users;
         let sockets = self.authenticated_count(Port::Http) + self.authenticated_count(Port::Redis);
         if users.total >= self.limits.max_for_port(port)
-            || (port == Port::Http && self.lacks_memory_for_more(users.idle))
+            || (port == Port::Http && self.is_at_low_memory_limit(users.idle))
         {
             port.as_slice()
         } else if port != Port::Quic && sockets >= self.limits.sockets {
@@ -231,7 +230,7 @@ impl AdmissionControl {
 
     /// Finds the account with the most connections on `ports`. Returns its count and its next eviction
     /// victim.
-    fn account_with_most_connections<K: Ord>(
+    fn top_eviction_candidate<K: Ord>(
         &self,
         ports: &[Port],
         accounts: impl Fn(&PortConnections) -> &ConnectionsByAccount<K>,
@@ -258,7 +257,7 @@ impl AdmissionControl {
         };
         let admitted = AdmittedConnection {
             port,
-            network: address_for_quota(address),
+            network: ipv4_or_ipv6_prefix(address),
             account: QuotaAccount::Address,
             busy_count: 0,
             since: now,
@@ -279,7 +278,7 @@ impl AdmissionControl {
 
     /// Counts a connection against the quota of `user`. If it already has another user's slot, it reuses
     /// that.
-    pub(super) fn claim_user_slot(
+    pub(super) fn admit_as_user(
         &mut self,
         id: ConnectionId,
         user: &str,
@@ -300,9 +299,8 @@ impl AdmissionControl {
     }
 
     fn make_room_for_user(&mut self, port: Port, user: &str, now: Instant) -> Result<(), PortFull> {
-        let full = self.ports_out_of_user_slots(port);
-        let Some((most, first)) = self.account_with_most_connections(full, |port| &port.users)
-        else {
+        let full = self.ports_at_user_limit(port);
+        let Some((most, first)) = self.top_eviction_candidate(full, |port| &port.users) else {
             return Ok(());
         };
         let user_ranks = full
@@ -333,14 +331,14 @@ impl AdmissionControl {
         if evicted.is_busy {
             self.abort_connection(evicted.id);
         } else {
-            self.release_user_slot(evicted.id, now);
+            self.mark_unauthenticated(evicted.id, now);
             self.admitted[&evicted.id].signals.closing.cancel();
         }
         Ok(())
     }
 
     /// Makes a connection unauthenticated again, so that the login timeout aborts it if it is slow to close.
-    pub(super) fn release_user_slot(&mut self, id: ConnectionId, now: Instant) {
+    pub(super) fn mark_unauthenticated(&mut self, id: ConnectionId, now: Instant) {
         self.update_connection(id, |admitted| {
             admitted.account = QuotaAccount::Address;
             admitted.since = now;
@@ -510,7 +508,7 @@ impl<K: Ord> ConnectionsByAccount<K> {
 
 /// Returns the address used for quotas. For IPv6 this is the /64 prefix, within which a host can choose
 /// freely.
-const fn address_for_quota(address: IpAddr) -> IpAddr {
+const fn ipv4_or_ipv6_prefix(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => IpAddr::V6(Ipv6Addr::from_bits(address.to_bits() >> 64 << 64)),
         address @ IpAddr::V4(_) => address,
@@ -544,7 +542,7 @@ mod tests {
     ) -> Vec<(ConnectionId, CloseSignals)> {
         let open = || {
             let (id, signals) = all.add_connection(port, IPV4_CLIENT, now);
-            all.claim_user_slot(id, user, now)
+            all.admit_as_user(id, user, now)
                 .inspect_err(|_| all.remove_connection(id))
                 .ok()?;
             Some((id, signals))
@@ -627,7 +625,7 @@ mod tests {
         let (mut all, now) = with_file_limit(1_024);
         let [unauthenticated_client, user, member] =
             [(); 3].map(|()| all.add_connection(Port::Quic, IPV4_CLIENT, now));
-        all.claim_user_slot(user.0, "user", now).unwrap();
+        all.admit_as_user(user.0, "user", now).unwrap();
         all.exempt_from_limits(member.0);
         all.adjust_busy_count(unauthenticated_client.0, 1, now + LOGIN_TIMEOUT);
         all.expire_unauthenticated(now + LOGIN_TIMEOUT);

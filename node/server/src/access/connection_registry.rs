@@ -139,7 +139,7 @@ impl ConnectionRegistry {
                 continue;
             };
             ended.extend(entry.user.take().map(|user| (user, entry.address, why)));
-            admission.release_user_slot(*id, now);
+            admission.mark_unauthenticated(*id, now);
             std::mem::take(&mut entry.access_ended).cancel();
             if entry.port != Port::Http {
                 entry.closing.cancel();
@@ -150,8 +150,8 @@ impl ConnectionRegistry {
 
     /// True if memory is too short to add to the `present` number of idle HTTP connections, or of waiters.
     /// The two are counted separately, so that waiters cannot block the write that would wake them.
-    pub(crate) fn lacks_memory_for_more(&self, present: usize) -> bool {
-        self.lock_table().admission.lacks_memory_for_more(present)
+    pub(crate) fn is_at_low_memory_limit(&self, present: usize) -> bool {
+        self.lock_table().admission.is_at_low_memory_limit(present)
     }
 
     /// Records whether the process is close to the limit of the `memory` setting.
@@ -226,7 +226,7 @@ impl ConnectionHandle {
         } else {
             table
                 .admission
-                .claim_user_slot(self.id, &user.principal.name, Instant::now())?;
+                .admit_as_user(self.id, &user.principal.name, Instant::now())?;
         }
         let entry = table
             .entries
@@ -258,7 +258,7 @@ impl ConnectionHandle {
     }
 
     /// Returns a token that is cancelled when the credential of the connection's user is no longer valid.
-    pub(crate) fn access_ended_signal(&self) -> CancellationToken {
+    pub(crate) fn revoked_or_expired_signal(&self) -> CancellationToken {
         self.lock_table().entries[&self.id].access_ended.clone()
     }
 

@@ -40,7 +40,7 @@ pub(super) struct InitialClusterInfo {
 
 impl InitialClusterInfo {
     /// Returns the writes that store the name and the initial ring; none if they are stored already.
-    pub(super) fn unsaved_metadata_writes(&self) -> Vec<Write> {
+    pub(super) fn first_boot_meta_writes(&self) -> Vec<Write> {
         if self.is_stored {
             return Vec::new();
         }
@@ -81,7 +81,7 @@ pub(super) fn check_or_record_site(
 }
 
 /// Rejects a data directory whose finalization was interrupted after its FORMAT file had been raised.
-pub(super) fn check_stored_version(
+pub(super) fn check_data_dir_version(
     config: &NodeConfig,
     engine: &DiskEngine,
 ) -> Result<(), ServeError> {
@@ -225,7 +225,7 @@ pub(super) fn adopt_join_response(
         cluster_name: join_response.cluster_name,
         is_stored: false,
     };
-    let mut writes = bootstrap.unsaved_metadata_writes();
+    let mut writes = bootstrap.first_boot_meta_writes();
     writes.push(meta_table_write(META_MEMBERS_KEY, join_response.members));
     if cluster_config.epoch != bootstrap.initial_ring.epoch() {
         writes.push(meta_table_write(META_CONFIG_KEY, join_response.config));
@@ -311,7 +311,7 @@ fn from_configured_members(
     if ring.partitions() != initial_ring.partitions() {
         differences.push("cluster.partitions".to_owned());
     }
-    if ring.replicas_possible_now() != initial_ring.replicas_possible_now() {
+    if ring.effective_replicas_max() != initial_ring.effective_replicas_max() {
         differences.push("cluster.replicas_max".to_owned());
     }
     for member in initial_ring.members() {

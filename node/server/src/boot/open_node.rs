@@ -71,7 +71,7 @@ pub(super) struct BootedNode {
 fn choose_engine(config: &NodeConfig) -> Result<EngineKind, ServeError> {
     let setting = config.engine.map(|setting| setting.0);
     Ok(
-        match EngineKind::recorded_engine_kind(&config.data_dir)?.or(setting) {
+        match EngineKind::from_data_directory(&config.data_dir)?.or(setting) {
             Some(kind) => kind,
             None if EngineKind::RocksDb.is_compiled_in() => EngineKind::RocksDb,
             None => EngineKind::Fjall,
@@ -121,9 +121,14 @@ pub(super) fn boot(
     )?;
     store_opened();
     log_store_recovery(&config.data_dir, &opened);
-    bootstrap::check_stored_version(config, &engine)?;
+    bootstrap::check_data_dir_version(config, &engine)?;
     split_brain_recovery::fail_if_marked_as_clone(&config.data_dir)?;
-    split_brain_recovery::resolve_cluster_claim(config, &mut engine, &joiner, clock.now().wall_ms)?;
+    split_brain_recovery::recover_from_split_brain(
+        config,
+        &mut engine,
+        &joiner,
+        clock.now().wall_ms,
+    )?;
     let site = bootstrap::check_or_record_site(config, &engine, &me.site)?;
     let discovered = bootstrap::discover_cluster(
         config,
@@ -136,7 +141,7 @@ pub(super) fn boot(
     let bootstrap_ms = (!discovered.is_stored).then(|| clock.now().wall_ms);
     let bootstrap_info =
         split_brain_recovery::read_or_store_bootstrap_info(&config.data_dir, bootstrap_ms)?;
-    let unsaved = discovered.unsaved_metadata_writes();
+    let unsaved = discovered.first_boot_meta_writes();
     let writes = unsaved.into_iter().chain(site).collect();
     let identity = establish_identity(config, &mut engine, cluster, me.id, &opened, writes, clock)?;
     if !membership.exists() {
@@ -150,7 +155,7 @@ pub(super) fn boot(
         Some(cluster_config) => Arc::new(cluster_config.ring_for_reads()),
         None => Arc::new(discovered.initial_ring.clone()),
     };
-    log_opened(config, kind, &identity, &ring);
+    log_data_dir_open(config, kind, &identity, &ring);
     let options = Options {
         me: me.id,
         initial_ring: Arc::new(discovered.initial_ring),
@@ -166,8 +171,8 @@ pub(super) fn boot(
     };
     let mut node = Node::new(options, clock.now())
         .map_err(|error| ServeError::store_failure(&config.data_dir, &error))?;
-    node.handle_known_members(&known_members(config, &engine, &me)?);
-    node.handle_host_status(HostStatus {
+    node.init_known_members(&known_members(config, &engine, &me)?);
+    node.update_host_status(HostStatus {
         engine: Some(kind.name()),
         ..HostStatus::default()
     });
@@ -189,7 +194,7 @@ pub(super) fn boot(
     })
 }
 
-fn log_opened(config: &NodeConfig, kind: EngineKind, identity: &Identity, ring: &Ring) {
+fn log_data_dir_open(config: &NodeConfig, kind: EngineKind, identity: &Identity, ring: &Ring) {
     tracing::info!(
         name = config.name,
         engine = kind.name(),

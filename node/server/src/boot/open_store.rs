@@ -77,7 +77,7 @@ fn await_rebuild_permission(
         let rejected = |rejection| {
             rejections.insert(rejection);
         };
-        joiner.ask_all_members_once(&message, rejected, |from, join_response| {
+        joiner.announce_unopenable_store(&message, rejected, |from, join_response| {
             responses.insert(from, join_response);
         })?;
         let result = check_rebuild_is_safe(joiner.me.id, &responses);

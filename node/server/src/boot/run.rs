@@ -44,8 +44,7 @@ use crate::{
         watchdog::Watchdog,
     },
     host::{
-        DiskCheckInputs, Host, HostDependencies, PeerLinkFactory, health::HealthMonitor,
-        memory_monitor,
+        DiskMonitor, Host, HostDependencies, PeerLinkFactory, health::HealthMonitor, memory_monitor,
     },
     http::{self, HttpFrontend},
     net::{
@@ -59,7 +58,7 @@ use crate::{
     os::{clock::Clock, postponable_timer::QuicRuntime, random},
     quic::{
         accept::{self, QuicAcceptor},
-        duplicate_node_detection::AdmittedPeerProcesses,
+        duplicate_node_detection::DuplicatePeerDetector,
         join::Joiner,
     },
     redis::{self, RedisFrontend},
@@ -74,7 +73,7 @@ const VERBOSE_LOG_FILTER: &str =
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a graceful stop waits for peers and clients to learn that their connections are closed.
 const CONNECTION_CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
-const HOST_STATUS_EVERY: Duration = Duration::from_secs(2);
+const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// How a node stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -471,7 +470,7 @@ fn build_server(
         cluster,
         name: config.name.clone(),
         site: booted.site,
-        disk: DiskCheckInputs {
+        disk: DiskMonitor {
             dir: config.data_dir.clone(),
             free_min: config.disk_free_min.0,
             checked: Notify::new(),
@@ -527,7 +526,7 @@ impl ServerComponents {
         let acceptor = QuicAcceptor {
             host: host.clone(),
             me: self.me,
-            peer_processes: Arc::new(AdmittedPeerProcesses::new(self.endpoint.clone())),
+            peer_processes: Arc::new(DuplicatePeerDetector::new(self.endpoint.clone())),
             tasks: tasks.clone(),
             stop: ended.clone(),
         };
@@ -561,7 +560,7 @@ impl ServerComponents {
         http_tasks
             .tasks
             .spawn(http::serve(web, self.http, self.public_tls.subscribe()));
-        tasks.spawn(host_status_ticker(
+        tasks.spawn(run_periodic_disk_check(
             host.clone(),
             self.membership_file,
             ended.clone(),
@@ -623,7 +622,7 @@ async fn run_peer_links(
                 () = link.wait_until_replaced() => {}
                 () = host.stop_if_duplicate(&link) => {}
                 () = link.maintain_connection(endpoint, &redials, make_hello, |peer| {
-                    host.check_credential_still_valid(peer)
+                    host.check_expiry_and_revocation(peer)
                 }) => {}
                 () = joiner.fetch_config_on_removal(&host, &link) => {}
             }
@@ -671,7 +670,7 @@ async fn await_stop_and_drain(host: &Host, stop: &StopHandle) -> ExitReason {
     }
 }
 
-async fn host_status_ticker(
+async fn run_periodic_disk_check(
     host: Arc<Host>,
     mut membership_file: MembershipFile,
     ended: CancellationToken,
@@ -681,7 +680,7 @@ async fn host_status_ticker(
         let host = host.clone();
         // Check the disk on a blocking thread, so that a hanging disk cannot stall requests.
         let check = spawn_blocking(move || {
-            host.set_host_status(host.poll_disk_and_compact());
+            host.set_host_status(host.run_disk_maintenance());
             if let Some(others) = host.peer_addresses() {
                 membership_file.save(&others);
             }
@@ -692,7 +691,7 @@ async fn host_status_ticker(
         };
         membership_file = checked;
         ended
-            .run_until_cancelled(clock.sleep_until_next_tick(HOST_STATUS_EVERY))
+            .run_until_cancelled(clock.sleep_until_next_tick(DISK_CHECK_INTERVAL))
             .await;
     }
 }

@@ -35,7 +35,7 @@ use crate::{
 };
 
 /// Holds an [`EarlierClusterClaim`].
-const CLUSTER_CLAIM_FILE: &str = "second-cluster.toml";
+const SPLIT_BRAIN_FILE: &str = "second-cluster.toml";
 /// Holds the [`BootstrapInfo`].
 const BOOTSTRAP_FILE: &str = "founding.toml";
 /// Holds the reason why this directory was rejected as a clone. Without this file, a supervisor would keep
@@ -55,7 +55,7 @@ pub(super) fn persist_eviction_reason(dir: &Path, eviction: SelfEvictionReason) 
             }
         }
         SelfEvictionReason::SecondCluster(claim) => {
-            match write_toml(&dir.join(CLUSTER_CLAIM_FILE), &claim) {
+            match write_toml(&dir.join(SPLIT_BRAIN_FILE), &claim) {
                 Ok(()) if claim.rejoin_via.is_empty() => ServeError::SecondCluster(claim.witness),
                 Ok(()) => ServeError::MustRejoin,
                 Err(error) => error,
@@ -92,14 +92,14 @@ pub(super) fn read_or_store_bootstrap_info(
 
 /// Resolves the [`EarlierClusterClaim`] that stopped the previous process, if any: keeps this cluster,
 /// rejoins the original one, or fails. Changes no data unless a member of the original cluster responds.
-pub(super) fn resolve_cluster_claim(
+pub(super) fn recover_from_split_brain(
     config: &NodeConfig,
     engine: &mut DiskEngine,
     joiner: &Joiner,
     now_ms: u64,
 ) -> Result<(), ServeError> {
     let dir = &config.data_dir;
-    let file = dir.join(CLUSTER_CLAIM_FILE);
+    let file = dir.join(SPLIT_BRAIN_FILE);
     let Some(mut claim) = read_toml::<EarlierClusterClaim>(&file)? else {
         return Ok(());
     };
@@ -163,7 +163,7 @@ fn check_join_response(
     if config.member(me).is_none() {
         return Err("its cluster does not list this node".to_owned());
     }
-    let is_second = match (&claim.directory, config.member_data_dir_id(me)) {
+    let is_second = match (&claim.directory, config.voter_data_dir_id(me)) {
         (None, _) => config.voters.iter().all(|voter| voter.node == me),
         (Some(own), Some(named)) if named != NodeUuid::ANY => named.to_string() == *own,
         (Some(_), _) => config.retired_data_dir_count(None) == 0,

@@ -42,9 +42,9 @@ const QUEUED_RESULT_BATCHES_MAX: usize = 64;
 /// The maximum number of results in a group.
 const RESULTS_PER_BATCH_MAX: usize = 128;
 /// A read holds its record twice: in the store's block, and as the result.
-const RECORD_COPIES_PER_READ: usize = 2;
+const READ_MEMORY_MULTIPLIER: usize = 2;
 /// A scan holds one record of each file that it merges.
-const RECORD_COPIES_PER_SCAN: usize = 16;
+const SCAN_MEMORY_MULTIPLIER: usize = 16;
 /// The estimated record size decays by `1 / SIZE_DECAY` with each smaller record.
 const SIZE_ESTIMATE_DECAY: usize = 32;
 
@@ -80,8 +80,8 @@ impl Readers {
             })
         };
         let readers = Self {
-            clients: pool(CLIENT_READ_THREADS_MAX, RECORD_COPIES_PER_READ),
-            background: pool(BACKGROUND_THREADS, RECORD_COPIES_PER_SCAN),
+            clients: pool(CLIENT_READ_THREADS_MAX, READ_MEMORY_MULTIPLIER),
+            background: pool(BACKGROUND_THREADS, SCAN_MEMORY_MULTIPLIER),
         };
         (readers, received)
     }
@@ -242,7 +242,8 @@ impl ReaderPool {
                 state.last_read_start = begun;
                 drop(state);
                 let completion = (self.read)(command);
-                let took = (begun.elapsed() / count_keys_read(&completion)).min(BLOCKED_READ_TIME);
+                let took =
+                    (begun.elapsed() / keys_in_completion(&completion)).min(BLOCKED_READ_TIME);
                 let (bytes, largest) = total_and_largest_size(&completion);
                 let result = (completion, self.memory.reserve_without_waiting(bytes));
                 state = self.lock_state();
@@ -273,7 +274,7 @@ impl ReaderPool {
 }
 
 /// Returns the number of keys read (at least one), so that a multi-key read does not make the disk seem slow.
-fn count_keys_read(completion: &Completion) -> u32 {
+fn keys_in_completion(completion: &Completion) -> u32 {
     if let Completion::ReadMany { values, .. } = completion {
         u32::try_from(values.len()).unwrap_or(u32::MAX).max(1)
     } else {
@@ -405,7 +406,7 @@ mod tests {
     fn large_records_limit_concurrent_reader_threads() {
         let record = Some(Bytes::from(vec![
             0;
-            POOL_BYTES / RECORD_COPIES_PER_READ / 3
+            POOL_BYTES / READ_MEMORY_MULTIPLIER / 3
         ]));
         let disk = Arc::new(FakeDisk {
             record,

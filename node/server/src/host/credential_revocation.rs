@@ -24,23 +24,23 @@ const REPORTED_CREDENTIALS_MAX: usize = 1_024;
 impl Host {
     /// Returns the user of a token that is valid now.
     pub(crate) fn authenticate_token(&self, token: &str) -> Result<Arc<User>, BadCredential> {
-        let user = self.token_user(token).ok_or(BadCredential::Invalid)?;
-        self.check_credential_still_valid(&user)?;
+        let user = self.user_for_token(token).ok_or(BadCredential::Invalid)?;
+        self.check_expiry_and_revocation(&user)?;
         Ok(user)
     }
 
-    fn token_user(&self, token: &str) -> Option<Arc<User>> {
+    fn user_for_token(&self, token: &str) -> Option<Arc<User>> {
         self.tokens.load().verified_user(token.trim())
     }
 
     /// Writes a rejection to the audit log. Names the token's user even if the token is revoked or expired.
     pub(crate) fn audit_rejection(&self, token: &str, action: &str, why: &str) {
-        let owner = self.token_user(token);
+        let owner = self.user_for_token(token);
         audit::log_rejection(owner.as_ref().map(|user| &user.principal), action, why);
     }
 
     /// Fails if a credential is no longer valid.
-    pub(crate) fn check_credential_still_valid(&self, user: &User) -> Result<(), BadCredential> {
+    pub(crate) fn check_expiry_and_revocation(&self, user: &User) -> Result<(), BadCredential> {
         if user
             .expires
             .is_some_and(|end| end <= self.clock.now().wall_ms / 1_000)
@@ -66,7 +66,7 @@ impl Host {
     }
 
     /// True if the cluster or `revoked_tokens` has revoked this node certificate.
-    pub(super) fn is_node_revoked(&self, id: &CredentialId) -> bool {
+    pub(super) fn is_node_cert_revoked(&self, id: &CredentialId) -> bool {
         self.access_table().rules().revoked_credentials.contains(id)
             || self.revoked_tokens.load().contains(id)
     }
@@ -94,7 +94,7 @@ impl Host {
             let mut entries = BTreeMap::new();
             for (user, address, why) in self
                 .connections
-                .evict_invalid_users(|user| self.check_credential_still_valid(user))
+                .evict_invalid_users(|user| self.check_expiry_and_revocation(user))
             {
                 let key = (user.principal.credential, address.ip());
                 let (.., count) = entries.entry(key).or_insert((user, address, why, 0));
@@ -107,7 +107,7 @@ impl Host {
             for link in links {
                 if link
                     .peer_certificate()
-                    .is_some_and(|peer| self.check_credential_still_valid(&peer).is_err())
+                    .is_some_and(|peer| self.check_expiry_and_revocation(&peer).is_err())
                 {
                     link.recheck_certificate();
                 }

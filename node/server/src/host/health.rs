@@ -48,14 +48,14 @@ pub(crate) struct HealthMonitor {
 impl HealthMonitor {
     /// Observes the host every second, and after each check of its disk. Never returns.
     pub(crate) async fn run_health_checks(self) {
-        let mut log = ConditionLogTimes::default();
+        let mut log = HealthChangeLogger::default();
         loop {
             let mut observed = self.disk_health_conditions();
             observed.extend(self.node_certificate_warnings());
             observed.extend(self.frontend_certificate_warnings());
             observed.extend(self.host.second_cluster_condition());
             log.log_condition_changes(&self.host.drive_node(|inner, now| {
-                inner.node.handle_host_health(now, observed);
+                inner.node.update_host_health(now, observed);
                 inner.node.view().health_conditions()
             }));
             self.host.service_changed.notify_one();
@@ -118,7 +118,7 @@ impl HealthMonitor {
             ..own
         }));
         let id = credentials.chain().first().and_then(certificate_id);
-        if id.is_some_and(|id| self.host.is_node_revoked(&id)) {
+        if id.is_some_and(|id| self.host.is_node_cert_revoked(&id)) {
             all.push(NodeCondition {
                 kind: ConditionKind::CertificateRevoked,
                 critical: has_peers,
@@ -216,9 +216,9 @@ fn certificate_covers_host(certificate: &CertificateDer<'_>, host: &str) -> bool
 
 /// When each current kind of condition was last logged, with its severity.
 #[derive(Default)]
-struct ConditionLogTimes(BTreeMap<(ConditionKind, bool), Instant>);
+struct HealthChangeLogger(BTreeMap<(ConditionKind, bool), Instant>);
 
-impl ConditionLogTimes {
+impl HealthChangeLogger {
     /// Logs the conditions that have begun or ended, and those that are due for a reminder.
     fn log_condition_changes(&mut self, conditions: &[NodeCondition]) {
         let before = std::mem::take(&mut self.0);

@@ -32,7 +32,7 @@ const INPUTS_MAX: usize = batch::MESSAGES_MAX;
 
 impl Host {
     /// Lets `apply` pass each input to the node, in as few batches as possible.
-    pub(super) fn feed_node_in_batches<T>(
+    pub(super) fn apply_inputs_in_batches<T>(
         &self,
         inputs: impl IntoIterator<Item = T>,
         mut apply: impl FnMut(&mut HostState, ClockReading, T),
@@ -63,7 +63,7 @@ impl Host {
                     link.send(class, &message, &self.metrics);
                 }
                 OutgoingMessage::Response(request, response) => {
-                    self.deliver_response(request, response, now);
+                    self.finish_client_request(request, response, now);
                 }
                 OutgoingMessage::Trace(timeline, names) => {
                     if let Some(tracer) = &self.tracer {
@@ -87,7 +87,7 @@ impl Host {
         batch: &Arc<ClientRequestBatch>,
         from: &Principal,
     ) {
-        self.feed_node_in_batches(requests, |inner, now, (frame, request)| {
+        self.apply_inputs_in_batches(requests, |inner, now, (frame, request)| {
             // A long poll must not pin the memory leases of the whole batch while it waits.
             let batch = if let Request::Wait(_) | Request::Feed(_) = request {
                 Arc::new(ClientRequestBatch {
@@ -131,10 +131,10 @@ impl Host {
                 if let Message::Gossip(gossip) = &message {
                     self.metrics.gossip.count_received(&gossip.kind);
                 }
-                messages.extend(self.consume_redis_or_load_report(from, message));
+                messages.extend(self.intercept_non_core_message(from, message));
             }
         }
-        self.feed_node_in_batches(messages, |inner, now, message| {
+        self.apply_inputs_in_batches(messages, |inner, now, message| {
             inner.node.handle_message(now, from, message);
         });
     }

@@ -16,11 +16,11 @@ impl Host {
     pub(crate) async fn run_load_reporter(&self) {
         loop {
             sleep(time_until_next_tick(
-                self.report_time_ms(),
+                self.cluster_or_wall_ms(),
                 Duration::from_secs(1),
             ))
             .await;
-            let ended = (self.report_time_ms() / 1_000).saturating_sub(1);
+            let ended = (self.cluster_or_wall_ms() / 1_000).saturating_sub(1);
             let load = &self.metrics.load;
             let mut report = load.take_report(ended);
             self.record_traffic_report(NodeId::from_name(&self.name), &report);
@@ -32,12 +32,12 @@ impl Host {
             let watchers = if is_empty {
                 Vec::new()
             } else {
-                load.store_report_and_get_watchers(&report)
+                load.store_and_list_subscribers(&report)
             };
             let is_watching = load.has_open_dashboard(ended);
             report.is_dashboard_open = is_watching;
             let message = Message::Load(Box::new(report));
-            let now = self.report_time_ms() / 1_000;
+            let now = self.cluster_or_wall_ms() / 1_000;
             for (peer, link, is_neighbour) in self.reachable_links() {
                 if (is_neighbour && !is_empty) || is_watching || watchers.contains(&peer) {
                     link.send(TrafficClass::Data, &message, &self.metrics);
@@ -59,12 +59,12 @@ impl Host {
     }
 
     pub(super) fn record_traffic_report(&self, from: NodeId, report: &ClientTrafficReport) {
-        let now = self.report_time_ms() / 1_000;
+        let now = self.cluster_or_wall_ms() / 1_000;
         self.metrics.load.record_report(now, from, report);
         if !report.is_dashboard_open {
             return;
         }
-        let missed = self.metrics.load.add_dashboard_peer(now, from);
+        let missed = self.metrics.load.add_load_subscriber(now, from);
         if missed.is_empty() {
             return;
         }
@@ -78,7 +78,7 @@ impl Host {
     }
 
     /// The time for load reports in Unix milliseconds: the cluster time if known, else the local wall clock.
-    pub(crate) fn report_time_ms(&self) -> u64 {
+    pub(crate) fn cluster_or_wall_ms(&self) -> u64 {
         self.cluster_time_ms()
             .unwrap_or_else(|| self.clock.now().wall_ms)
     }

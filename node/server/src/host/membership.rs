@@ -59,7 +59,7 @@ impl Host {
     }
 
     /// True for a node that has joined the cluster, but has not been given partitions of the ring yet.
-    pub(crate) fn awaits_partitions(&self) -> bool {
+    pub(crate) fn has_yet_to_join_ring(&self) -> bool {
         let inner = self.lock_state();
         let member = inner
             .node
@@ -78,7 +78,7 @@ impl Host {
     }
 
     /// True if `node` waits to be staged, and was never removed.
-    pub(crate) fn is_awaiting_admission(&self, node: NodeId) -> bool {
+    pub(crate) fn is_peer_join_pending(&self, node: NodeId) -> bool {
         let inner = self.lock_state();
         let view = inner.node.view();
         view.awaits_join_approval(node) && !view.config().removed.contains(&node)

@@ -20,7 +20,7 @@ use crate::{
 const ASSUMED_GROWTH_BYTES_PER_MS: usize = 2 << 20;
 const CHECK_INTERVAL_MIN: Duration = Duration::from_millis(5);
 /// The minimum pause while the pools are blocked, which can last long with thousands of idle connections.
-const CHECK_INTERVAL_WHILE_BLOCKED: Duration = Duration::from_millis(25);
+const LOW_MEMORY_CHECK_INTERVAL: Duration = Duration::from_millis(25);
 const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(1);
 /// While memory use is low, a pause also lasts until the process has used `pause / PAUSE_CPU_DIVISOR` of CPU
 /// time. A process cannot grow without running, so this lets an idle node sleep, and delays no busy one.
@@ -95,7 +95,7 @@ pub(crate) fn spawn_memory_monitor(
                 (large.saturating_sub(bytes) / ASSUMED_GROWTH_BYTES_PER_MS) as u64,
             );
             let least = if blocked.is_some() {
-                CHECK_INTERVAL_WHILE_BLOCKED
+                LOW_MEMORY_CHECK_INTERVAL
             } else {
                 CHECK_INTERVAL_MIN
             };

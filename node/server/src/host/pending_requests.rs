@@ -45,8 +45,8 @@ impl OpenRequest {
         }
     }
 
-    fn sender_if_self_revocation(&self) -> Option<SocketAddr> {
-        self.audit.as_ref()?.sender_if_self_revocation()
+    fn self_revoking_client_address(&self) -> Option<SocketAddr> {
+        self.audit.as_ref()?.self_revoking_client_address()
     }
 }
 
@@ -97,7 +97,7 @@ impl OpenRequests {
             .extend(request.client_frame_id().map(|frame| (frame, id)));
         self.own_revocations.extend(
             request
-                .sender_if_self_revocation()
+                .self_revoking_client_address()
                 .map(|sender| (sender, id)),
         );
         self.by_id.insert(id, request);
@@ -108,7 +108,7 @@ impl OpenRequests {
         if let Some(frame) = request.client_frame_id() {
             self.by_frame.remove(&(frame, id));
         }
-        if let Some(sender) = request.sender_if_self_revocation() {
+        if let Some(sender) = request.self_revoking_client_address() {
             self.own_revocations.remove(&(sender, id));
         }
         Some(request)

@@ -33,8 +33,8 @@ impl PermissionRecheck {
     }
 
     /// Removes the parts of the response that the user may not read.
-    pub(super) fn remove_forbidden_parts(&self, access: &AccessTable, response: &mut Response) {
-        access.hide_unreadable_buckets(&self.principal, response);
+    pub(super) fn remove_forbidden_buckets(&self, access: &AccessTable, response: &mut Response) {
+        access.hide_unauthorized_buckets(&self.principal, response);
     }
 
     /// Returns an error if the user may no longer read the bucket that the request waits on.

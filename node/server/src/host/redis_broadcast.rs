@@ -30,7 +30,7 @@ impl Host {
     }
 
     /// Consumes Redis broadcasts and load reports. Returns any other message, for the state machine.
-    pub(super) fn consume_redis_or_load_report(
+    pub(super) fn intercept_non_core_message(
         &self,
         from: NodeId,
         message: Message,

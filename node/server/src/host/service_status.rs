@@ -54,7 +54,7 @@ impl Host {
     pub(crate) fn member_reachability(&self) -> (usize, Vec<String>) {
         let inner = self.lock_state();
         let view = inner.node.view();
-        let needed = view.members_for_majority();
+        let needed = view.members_counted_in_majority();
         let unreachable = view
             .unreachable_members()
             .into_iter()
@@ -86,7 +86,7 @@ impl Host {
 
     /// True if clients may send their tokens to this member: it is admitted, and the certificate that it last
     /// presented is still valid.
-    fn is_trusted_member(&self, name: &str) -> bool {
+    fn is_authenticated_member(&self, name: &str) -> bool {
         if name == self.name {
             return !self.is_unadmitted();
         }
@@ -94,20 +94,20 @@ impl Host {
         let peer = self
             .find_peer_link(NodeId::from_name(name))
             .and_then(|link| link.peer_certificate());
-        peer.is_some_and(|peer| self.check_credential_still_valid(&peer).is_ok())
+        peer.is_some_and(|peer| self.check_expiry_and_revocation(&peer).is_ok())
     }
 
     /// The name and the address of each other trusted member of this site that serves Redis clients now.
     pub(crate) fn peers_serving_redis(&self) -> Vec<(String, String)> {
         let mut peers = self.lock_state().node.view().redis_peers();
-        peers.retain(|(name, _)| self.is_trusted_member(name));
+        peers.retain(|(name, _)| self.is_authenticated_member(name));
         peers
     }
 
     /// The trusted members of the ring, each with the HTTP address that it has last sent to this node.
     pub(crate) fn http_addresses(&self) -> Vec<(Member, Option<String>)> {
         let mut members = self.lock_state().node.view().http_addresses();
-        members.retain(|(member, _)| self.is_trusted_member(&member.name));
+        members.retain(|(member, _)| self.is_authenticated_member(&member.name));
         members
     }
 

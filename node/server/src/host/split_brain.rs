@@ -8,7 +8,7 @@ use std::{
 };
 
 use quorate_core::{
-    cluster::double_bootstrap::{EarlierClusterWitness, witness_of_earlier_cluster},
+    cluster::double_bootstrap::{DoubleBootstrapReporter, detect_double_bootstrap},
     message::Principal,
 };
 use quorate_ring::NodeId;
@@ -19,9 +19,9 @@ use super::Host;
 use crate::net::peer_link::Link;
 
 /// How long after bootstrap a cluster counts as young. An earlier cluster would connect within seconds.
-const YOUNG_CLUSTER_AGE: Duration = Duration::from_mins(10);
+const NEW_CLUSTER_AGE_MAX: Duration = Duration::from_mins(10);
 /// How long a claim remains a health condition after it was last made.
-const CLAIM_WARNING_TTL: Duration = Duration::from_mins(1);
+const SPLIT_BRAIN_ALERT_TTL: Duration = Duration::from_mins(1);
 
 /// Identifies this process to peers, and records any reason for evicting it.
 pub(crate) struct ProcessIdentity {
@@ -82,15 +82,15 @@ impl ProcessIdentity {
         self.eviction.get().cloned()
     }
 
-    fn is_cluster_young(&self, now_ms: u64) -> bool {
+    fn is_newly_bootstrapped(&self, now_ms: u64) -> bool {
         let age = self
             .bootstrap_info
             .at_ms
             .and_then(|at| now_ms.checked_sub(at));
-        age.is_some_and(|age| Duration::from_millis(age) < YOUNG_CLUSTER_AGE)
+        age.is_some_and(|age| Duration::from_millis(age) < NEW_CLUSTER_AGE_MAX)
     }
 
-    fn lock_last_cluster_claim(&self) -> MutexGuard<'_, Option<(Instant, String)>> {
+    fn lock_split_brain_report(&self) -> MutexGuard<'_, Option<(Instant, String)>> {
         self.last_claim
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
@@ -101,7 +101,7 @@ impl Host {
     /// Builds the handshake message for a connection to the peer `name`.
     pub(crate) fn build_peer_hello(&self, name: &str) -> PeerHello {
         let config = self.cluster_config();
-        let directory = |name: &str| config.member_data_dir_id(NodeId::from_name(name));
+        let directory = |name: &str| config.voter_data_dir_id(NodeId::from_name(name));
         PeerHello {
             process: self.process.id,
             address: self.process.address.clone(),
@@ -126,15 +126,14 @@ impl Host {
         } = caller;
         let id = NodeId::from_name(name);
         let expected = hello.expected_directory;
-        let Some(kind) =
-            expected.and_then(|uuid| witness_of_earlier_cluster(&config, me, id, uuid))
+        let Some(kind) = expected.and_then(|uuid| detect_double_bootstrap(&config, me, id, uuid))
         else {
             return false;
         };
         // Different names can have the same id.
-        let is_initial_member = kind == EarlierClusterWitness::InitialMember
+        let is_initial_member = kind == DoubleBootstrapReporter::InitialMember
             && config.member(id).is_some_and(|member| member.name == *name);
-        let is_young = self.process.is_cluster_young(self.clock.now().wall_ms);
+        let is_young = self.process.is_newly_bootstrapped(self.clock.now().wall_ms);
         let is_alone = config.voters.len() == 1;
         let witness = format!("node {name:?} (certificate {credential}) at {from}");
         if !self.process.bootstrap_info.keeps_cluster && (is_initial_member || is_young || is_alone)
@@ -148,21 +147,21 @@ impl Host {
                 ),
             }));
         } else {
-            *self.process.lock_last_cluster_claim() = Some((Instant::now(), witness));
+            *self.process.lock_split_brain_report() = Some((Instant::now(), witness));
         }
         true
     }
 
     /// Returns a warning while this node keeps serving despite a [`EarlierClusterClaim`].
     pub(super) fn second_cluster_condition(&self) -> Option<NodeCondition> {
-        let (at, witness) = self.process.lock_last_cluster_claim().clone()?;
+        let (at, witness) = self.process.lock_split_brain_report().clone()?;
         let message = format!(
             "{witness} claims that {} belongs to an earlier cluster, so two clusters may be \
              accepting writes: stop that node or revoke its certificate, or else back up this \
              cluster and start its nodes with empty data directories and --join",
             self.name
         );
-        (at.elapsed() < CLAIM_WARNING_TTL)
+        (at.elapsed() < SPLIT_BRAIN_ALERT_TTL)
             .then(|| NodeCondition::warning(ConditionKind::SecondCluster, message))
     }
 
@@ -191,7 +190,7 @@ impl Host {
     }
 
     /// True if gossip sees `peer` running, as a process other than the one that has sent `hello`.
-    pub(crate) fn peer_runs_as_other_process(&self, peer: NodeId, hello: &PeerHello) -> bool {
+    pub(crate) fn gossip_reports_other_process(&self, peer: NodeId, hello: &PeerHello) -> bool {
         let running = self.lock_state().node.view().peer_gossip_process_id(peer);
         running.is_some_and(|running| running != hello.process_identity)
     }
@@ -199,9 +198,7 @@ impl Host {
     /// Notifies the node that a new process of `peer` was admitted.
     pub(crate) fn on_new_peer_process(&self, peer: NodeId, hello: &PeerHello) {
         self.drive_node(|inner, now| {
-            inner
-                .node
-                .handle_new_peer_process(now, peer, &hello.address);
+            inner.node.confirm_peer_address(now, peer, &hello.address);
         });
     }
 }

@@ -112,7 +112,7 @@ impl Host {
     }
 
     /// Starts the submitted requests, and makes later ones start immediately.
-    pub(super) fn drain_and_bypass_inbox(&self) {
+    pub(super) fn close_and_drain_inbox(&self) {
         self.inbox.lock_queue().is_closed = true;
         self.drain_inbox();
     }
@@ -123,7 +123,7 @@ impl Host {
     }
 
     fn start_submitted_requests(&self, submissions: Vec<SubmittedRequest>) {
-        self.feed_node_in_batches(submissions, |inner, now, submission| {
+        self.apply_inputs_in_batches(submissions, |inner, now, submission| {
             let SubmittedRequest {
                 id,
                 request,

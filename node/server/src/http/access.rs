@@ -40,7 +40,7 @@ impl HttpFrontend {
     }
 
     /// Runs a request, and cancels it if its token expires or is revoked meanwhile.
-    pub(super) async fn run_while_token_valid(
+    pub(super) async fn run_until_token_invalid(
         &self,
         handle: &ConnectionHandle,
         request: Request,
@@ -58,7 +58,7 @@ impl HttpFrontend {
         let only_reads = request.method().is_safe();
         match ended.run_until_cancelled(next.run(request)).await {
             Some(response) => response,
-            None if only_reads => access_ended_error().into_response(),
+            None if only_reads => revoked_or_expired_error().into_response(),
             None => {
                 let message = "the token expired or was revoked during this request, which may or may not \
                     have been applied";
@@ -123,7 +123,7 @@ fn unauthorized(message: &str) -> HttpError {
 }
 
 /// Returns the error that ends a read or a stream whose token is no longer valid.
-pub(super) fn access_ended_error() -> HttpError {
+pub(super) fn revoked_or_expired_error() -> HttpError {
     unauthorized("the token has expired or has been revoked")
 }
 
@@ -135,13 +135,13 @@ pub(super) fn has_allowed_host(request: &Request, names: &[String]) -> bool {
         return false;
     };
     let authority = request.uri().authority().map(Authority::as_str);
-    let is_ours = |host: &str| is_own_host(host, names) || is_proxy_upstream_name(host);
+    let is_ours = |host: &str| is_allowed_host(host, names) || is_single_label_host(host);
     host.to_str().is_ok_and(is_ours) && authority.is_none_or(is_ours)
 }
 
 /// Whether the host, with or without a port, is an IP address, `localhost` or an allowed name. Any
 /// other name may be a DNS rebinding attack.
-fn is_own_host(host: &str, names: &[String]) -> bool {
+fn is_allowed_host(host: &str, names: &[String]) -> bool {
     let bare = host_of(host);
     let mut names = names.iter().map(String::as_str).chain(["localhost"]);
     names.any(|name| bare.eq_ignore_ascii_case(name)) || bare.parse::<IpAddr>().is_ok()
@@ -149,7 +149,7 @@ fn is_own_host(host: &str, names: &[String]) -> bool {
 
 /// Whether the host is a single label without a port, as nginx sends for an `upstream`. No public website has
 /// such a name, so it is safe from DNS rebinding.
-fn is_proxy_upstream_name(host: &str) -> bool {
+fn is_single_label_host(host: &str) -> bool {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
     !host.is_empty() && host.bytes().all(is_plain)
 }
@@ -169,7 +169,7 @@ mod tests {
             "10.0.0.7",
             "DB-1.example:8400",
         ] {
-            assert!(is_own_host(host, &names), "{host}");
+            assert!(is_allowed_host(host, &names), "{host}");
         }
         for host in [
             "",
@@ -181,7 +181,7 @@ mod tests {
             "[::1",
         ] {
             assert!(
-                !is_own_host(host, &names) && !is_proxy_upstream_name(host),
+                !is_allowed_host(host, &names) && !is_single_label_host(host),
                 "{host}"
             );
         }

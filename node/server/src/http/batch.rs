@@ -27,14 +27,14 @@ use serde_json::Value;
 use super::{
     error::{HttpError, http_status, invalid_argument},
     reject_unused_input,
-    request_body::{receive, stop_if_client_disconnected},
+    request_body::{receive, yield_to_detect_disconnect},
     shared_state::{HttpFrontend, HttpState},
     url_params,
     write_validation::{Precondition, UnvalidatedWrite, ValidatedRequest, WriteKind},
 };
 use crate::{
     memory::{pool::ByteLease, response_size_estimates::response_bytes},
-    net::{buffer_pools::omit_values_or_reject, codec::RESPONSE_POOL_PARTS},
+    net::{buffer_pools::omit_values_or_reject, codec::CLIENT_POOL_DIVISOR},
     view::{
         data::{ReadView, WriteView},
         error::error_json,
@@ -137,7 +137,7 @@ impl BatchOperation {
                 .to_get_request(name, timeout_ms)
                 .map(ValidatedRequest::from_get),
             BatchVerb::Write(kind) => self
-                .to_write_spec(kind, name, timeout_ms)?
+                .to_unvalidated_write(kind, name, timeout_ms)?
                 .into_request(find_bucket),
         }
     }
@@ -160,7 +160,7 @@ impl BatchOperation {
             ("op_id", self.op_id.is_some()),
             ("retry", self.retry),
         ];
-        reject_unused_input::reject_first_unused_input("a get", &of_writes)?;
+        reject_unused_input::reject_inapplicable_inputs("a get", &of_writes)?;
         Ok(GetRequest {
             bucket: self.bucket.clone(),
             key: name.key,
@@ -173,14 +173,14 @@ impl BatchOperation {
         })
     }
 
-    fn to_write_spec(
+    fn to_unvalidated_write(
         &self,
         kind: WriteKind,
         name: Name,
         timeout_ms: u32,
     ) -> Result<UnvalidatedWrite<'_>, ErrorBody> {
         let of_reads = [("r", self.r.is_some()), ("pr", self.pr.is_some())];
-        reject_unused_input::reject_first_unused_input("a write", &of_reads)?;
+        reject_unused_input::reject_inapplicable_inputs("a write", &of_reads)?;
         Ok(UnvalidatedWrite {
             kind,
             bucket: &self.bucket,
@@ -267,7 +267,7 @@ pub(super) async fn handle_batch(
         )));
     }
     let timeout_ms = url_params::parse_timeout_ms(batch.timeout.as_deref())?;
-    stop_if_client_disconnected(&web).await;
+    yield_to_detect_disconnect(&web).await;
     let mut waiting = FuturesOrdered::new();
     let mut results = BatchResponseBuilder {
         body: br#"{"results":["#.to_vec(),
@@ -279,7 +279,7 @@ pub(super) async fn handle_batch(
             .reserve_without_waiting(0),
     };
     // As for a QUIC connection, the estimated responses in flight may use only a part of the response pool.
-    let bytes_max = web.host.buffers.responses.max() / RESPONSE_POOL_PARTS;
+    let bytes_max = web.host.buffers.responses.max() / CLIENT_POOL_DIVISOR;
     let mut expected_bytes = 0;
     let mut operations = batch.operations.into_iter();
     loop {

@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::{
-    access::access_ended_error,
+    access::revoked_or_expired_error,
     error::HttpError,
     event_stream::send_with_timeout,
     headers::{EVENT_STREAM, set},
@@ -93,7 +93,7 @@ pub(super) async fn handle_feed_request(
             .map(|token| (header::AUTHORIZATION, token)),
     );
     let ended = web.authenticate_connection(&handle, &headers)?;
-    reject_unused_input::reject_first_unused_input(
+    reject_unused_input::reject_inapplicable_inputs(
         "a page of a feed",
         &[("token", !is_stream && params.token.is_some())],
     )?;
@@ -168,7 +168,10 @@ pub(super) async fn handle_feed_request(
             .run_until_cancelled(web.stop.run_until_cancelled(sending))
             .await;
         if outcome.is_none() {
-            let text = format!("event: error\ndata: {}\n\n", access_ended_error().json());
+            let text = format!(
+                "event: error\ndata: {}\n\n",
+                revoked_or_expired_error().json()
+            );
             send_with_timeout(&mut sender, text).await;
         }
         drop(permit);

@@ -248,7 +248,7 @@ pub(super) async fn explain_key_replicas(
 ) -> Result<Json<Box<RawValue>>, HttpError> {
     parse_query::<ExplainQuery>(request.uri())?;
     let target = KeyPath::from_uri(request.uri(), "/v1/explain/")?;
-    let key = target.require_key_and_sort_key()?;
+    let key = target.require_key()?;
     let explain = quorate_wire::Request::Explain(ExplainRequest {
         bucket: target.bucket.clone(),
         key: key.key.clone(),

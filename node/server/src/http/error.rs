@@ -17,11 +17,11 @@ use crate::{net::buffer_pools::overloaded_error, view::error::error_json};
 
 /// Marks the response to a request that failed before reaching the node, so the load metrics still lack it.
 #[derive(Clone, Copy)]
-pub(super) struct UncountedErrorMarker;
+pub(super) struct CountAsErrorMarker;
 
 /// Marks a rejection that has not reached the node, and so is not in the audit log yet. Holds its message.
 #[derive(Clone)]
-pub(super) struct UnauditedErrorMarker(pub(super) String);
+pub(super) struct NeedsAuditLogMarker(pub(super) String);
 
 /// An error as an HTTP response.
 #[derive(Debug)]
@@ -187,7 +187,7 @@ impl IntoResponse for HttpError {
             let message = self.json["error"]["message"].as_str().unwrap_or_default();
             response
                 .extensions_mut()
-                .insert(UnauditedErrorMarker(message.to_owned()));
+                .insert(NeedsAuditLogMarker(message.to_owned()));
         }
         response.headers_mut().extend(self.headers);
         // Do not count 404s, because browsers request missing files such as icons on their own.
@@ -195,7 +195,7 @@ impl IntoResponse for HttpError {
             && self.status.is_client_error()
             && self.status != StatusCode::NOT_FOUND
         {
-            response.extensions_mut().insert(UncountedErrorMarker);
+            response.extensions_mut().insert(CountAsErrorMarker);
         }
         response
     }

@@ -36,10 +36,10 @@ const EVENT_STREAM: &str = "text/event-stream";
 const KEY_PATH: &str = "/kv/{bucket}/{key}";
 
 pub(super) async fn serve_document() -> impl IntoResponse {
-    static TEXT_CONTENT_TYPE: LazyLock<String> = LazyLock::new(|| build_document().to_string());
+    static OPENAPI_JSON: LazyLock<String> = LazyLock::new(|| build_document().to_string());
     (
         [(header::CONTENT_TYPE, JSON_CONTENT_TYPE)],
-        TEXT_CONTENT_TYPE.as_str(),
+        OPENAPI_JSON.as_str(),
     )
 }
 

@@ -91,7 +91,7 @@ pub(super) async fn query_index(
     State(web): HttpState,
     request: Request,
 ) -> Result<Response, HttpError> {
-    reject_unused_input::reject_first_unused_input(
+    reject_unused_input::reject_inapplicable_inputs(
         "an index",
         &[("key", query_param_bytes(request.uri(), "key")?.is_some())],
     )?;
@@ -126,7 +126,7 @@ async fn run_query(
     };
     let headers = request.headers();
     let is_of_items = matches!(source, QuerySource::Items(_));
-    reject_unused_input::reject_first_unused_input(
+    reject_unused_input::reject_inapplicable_inputs(
         "an index",
         &[("wait", !is_of_items && !params.wait.is_empty())],
     )?;

@@ -79,7 +79,7 @@ pub(super) async fn get(
     request: Request,
 ) -> Result<Response, HttpError> {
     let query: GetQuery = parse_query(request.uri())?;
-    let key = target.require_key_and_sort_key()?;
+    let key = target.require_key()?;
     let headers = request.headers();
     let get = build_get_request(&target, &query, parse_context_headers(headers)?)?;
     let unless = if_none_match_etag(headers).and_then(|tag| tag.map(parse_context).transpose());
@@ -150,7 +150,7 @@ fn build_get_request(
     query: &GetQuery,
     session_contexts: Vec<Bytes>,
 ) -> Result<GetRequest, HttpError> {
-    let name = target.require_key_and_sort_key()?;
+    let name = target.require_key()?;
     Ok(GetRequest {
         bucket: target.bucket.clone(),
         key: name.key,

@@ -17,7 +17,7 @@ use super::{error::HttpError, url_params::parse_query};
 const EMPTY_BODY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Fails for the first `(name, is_unused)` pair that is unused. `operation` starts the error message.
-pub(super) fn reject_first_unused_input(
+pub(super) fn reject_inapplicable_inputs(
     operation: &str,
     inputs: &[(&str, bool)],
 ) -> Result<(), ErrorBody> {
@@ -53,6 +53,6 @@ pub(super) async fn reject_get_or_delete_body(request: Request) -> Result<Reques
 pub(super) async fn reject_any_body(mut request: Request) -> Result<Request, HttpError> {
     let body: Body = std::mem::take(request.body_mut());
     let read = timeout(EMPTY_BODY_TIMEOUT, to_bytes(body, 0)).await;
-    reject_first_unused_input("a read or delete", &[("body", !matches!(read, Ok(Ok(_))))])?;
+    reject_inapplicable_inputs("a read or delete", &[("body", !matches!(read, Ok(Ok(_))))])?;
     Ok(request)
 }

@@ -15,7 +15,7 @@ use tokio::{task::yield_now, time::timeout};
 use super::{error::HttpError, shared_state::HttpFrontend};
 use crate::{
     memory::pool::{ByteLease, SMALL_LEASE_BYTES},
-    net::buffer_pools::{MEMORY_WAIT_TIMEOUT, reject_for_memory},
+    net::buffer_pools::{MEMORY_WAIT_TIMEOUT, counted_overload_error},
 };
 
 /// The maximum size of a request body, which equals the maximum size of a value.
@@ -66,7 +66,7 @@ async fn read_within_limits(
     length: usize,
 ) -> Result<(Bytes, ByteLease), HttpError> {
     let reject = |_| {
-        HttpError::from(reject_for_memory(
+        HttpError::from(counted_overload_error(
             Limit::RequestBytesInFlight,
             &web.host.metrics,
         ))
@@ -83,7 +83,7 @@ async fn read_within_limits(
         }
         let arrived = buffer.len() + data.len();
         if SMALL_LEASE_BYTES < arrived {
-            timeout(MEMORY_WAIT_TIMEOUT, lease.grow_to_cover(arrived, length))
+            timeout(MEMORY_WAIT_TIMEOUT, lease.grow_to_at_least(arrived, length))
                 .await
                 .map_err(reject)?;
         }
@@ -102,7 +102,7 @@ async fn read_within_limits(
 /// does not reveal that its connection is closed. The next poll of the sockets does, and the connection then
 /// drops this future. A separate task waits for that poll, because the current task is also woken by chunks
 /// of its body.
-pub(super) async fn stop_if_client_disconnected(web: &HttpFrontend) {
+pub(super) async fn yield_to_detect_disconnect(web: &HttpFrontend) {
     // Ignore a join error, which only means that the node is stopping.
     let _ = web.tasks.spawn(yield_now()).await;
 }

@@ -96,7 +96,7 @@ pub(super) async fn serve(
 
 /// Copies a request's head out of the connection's read buffer. Otherwise the connection would need a second
 /// buffer of 8 KiB, for as long as the request waits.
-fn detach_head_from_read_buffer(request: &mut Request<Incoming>) {
+fn deep_copy_uri_and_headers(request: &mut Request<Incoming>) {
     if let Ok(copy) = Uri::try_from(request.uri().to_string()) {
         *request.uri_mut() = copy;
     }
@@ -222,7 +222,7 @@ impl HttpServer {
     ) -> Option<Limit> {
         let service = service_fn(|mut request: Request<Incoming>| {
             let busy = handle.mark_busy();
-            detach_head_from_read_buffer(&mut request);
+            deep_copy_uri_and_headers(&mut request);
             request.extensions_mut().insert(handle.clone());
             request.extensions_mut().insert(transport);
             Box::pin(async move {

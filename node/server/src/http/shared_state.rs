@@ -21,7 +21,7 @@ use crate::{
     memory::pool::{BytePool, FairSemaphore, Permit},
     net::{
         advertised_address::ClientFacingAddress,
-        buffer_pools::{overloaded_error, queueing_timeout_ms},
+        buffer_pools::{data_request_timeout_mut, overloaded_error},
     },
 };
 
@@ -95,7 +95,7 @@ impl HttpFrontend {
         if self
             .host
             .connections
-            .lacks_memory_for_more(self.waiter_permits.permits_held_by(&from.name))
+            .is_at_low_memory_limit(self.waiter_permits.permits_held_by(&from.name))
         {
             return Err(self.reject_over_limit(Limit::Waiters).into());
         }
@@ -120,7 +120,7 @@ impl HttpFrontend {
         if self.stop.is_cancelled() {
             return Err(self.reject_over_limit(Limit::Draining));
         }
-        let Some(timeout_ms) = queueing_timeout_ms(request) else {
+        let Some(timeout_ms) = data_request_timeout_mut(request) else {
             return Ok(None);
         };
         if let Some(permit) = self.in_flight.acquire(&from.name).now_or_never() {

@@ -59,7 +59,7 @@ impl KeyPath {
     }
 
     /// Returns the key and the sort key, or an error if the path names only a bucket.
-    pub(super) fn require_key_and_sort_key(&self) -> Result<Name, HttpError> {
+    pub(super) fn require_key(&self) -> Result<Name, HttpError> {
         let name = self
             .key
             .clone()

@@ -21,7 +21,7 @@ use super::{
         set_context, set_sibling_count, set_strong_key_version,
     },
     reject_unused_input,
-    request_body::{receive, stop_if_client_disconnected},
+    request_body::{receive, yield_to_detect_disconnect},
     shared_state::{HttpFrontend, response_to_result},
     url_params::{KeyPath, parse_query, parse_sites, parse_timeout_ms},
     write_validation::{Precondition, UnvalidatedWrite, WriteKind, WritePayloadKind},
@@ -88,7 +88,7 @@ pub(super) async fn handle_write(
     let mut spec = UnvalidatedWrite {
         kind,
         bucket: &target.bucket,
-        name: target.require_key_and_sort_key()?,
+        name: target.require_key()?,
         value: None,
         value_field_name: "body",
         content_type: None,
@@ -129,11 +129,11 @@ fn resolve_write_kind(method: &Method, op: Option<WriteKind>) -> Result<WriteKin
     match (method, op) {
         (&Method::POST, Some(kind)) => Ok(kind),
         (&Method::DELETE, _) => {
-            reject_unused_input::reject_first_unused_input("a delete", &[("op", op.is_some())])?;
+            reject_unused_input::reject_inapplicable_inputs("a delete", &[("op", op.is_some())])?;
             Ok(WriteKind::Delete)
         }
         (&Method::PATCH, _) => {
-            reject_unused_input::reject_first_unused_input("a patch", &[("op", op.is_some())])?;
+            reject_unused_input::reject_inapplicable_inputs("a patch", &[("op", op.is_some())])?;
             Ok(WriteKind::Patch)
         }
         (_, Some(_)) => Err(HttpError::bad_request(
@@ -216,7 +216,7 @@ async fn execute_write(
             reserve_with_timeout(&buffers.responses.sub_pool_for_user(&principal.name), bytes).await
         }
     };
-    stop_if_client_disconnected(web).await;
+    yield_to_detect_disconnect(web).await;
     let pending = web.host.submit_request(request, principal);
     let op_id = pending.op_id().unwrap_or_default();
     let result = response_to_result(web.await_response(pending).await)

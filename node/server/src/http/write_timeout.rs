@@ -52,7 +52,7 @@ impl<S> WriteTimeoutStream<S> {
             return poll;
         }
         if self.stalled.is_none() {
-            let ended = Box::pin(self.handle.access_ended_signal().cancelled_owned());
+            let ended = Box::pin(self.handle.revoked_or_expired_signal().cancelled_owned());
             self.stalled = Some((self.handle.mark_busy(), ended));
             self.timer.as_mut().reset(Instant::now() + self.max_wait);
         }

@@ -268,9 +268,9 @@ impl UnvalidatedWrite<'_> {
                 self.keeps_ttl && self.kind != WriteKind::Put,
             ),
         ];
-        reject_unused_input::reject_first_unused_input(error_prefix, &inputs)?;
+        reject_unused_input::reject_inapplicable_inputs(error_prefix, &inputs)?;
         if !self.precondition.is_unconditional() {
-            reject_unused_input::reject_first_unused_input(
+            reject_unused_input::reject_inapplicable_inputs(
                 "a delete with a context or condition",
                 &[("blind", self.blind)],
             )?;

@@ -215,10 +215,10 @@ pub(crate) fn machine_or_cgroup_memory() -> Option<u64> {
         .map(|info| info.ram_total());
     #[cfg(not(target_os = "linux"))]
     let physical = None;
-    memory_limit_under_root(Path::new("/"), physical)
+    read_memory_limit(Path::new("/"), physical)
 }
 
-fn memory_limit_under_root(root: &Path, physical: Option<u64>) -> Option<u64> {
+fn read_memory_limit(root: &Path, physical: Option<u64>) -> Option<u64> {
     let read = |path: &Path| fs::read_to_string(path).unwrap_or_default();
     let machine = read(&root.join("proc/meminfo")).lines().find_map(|line| {
         let kib = line.strip_prefix("MemTotal:")?.strip_suffix("kB")?;
@@ -287,11 +287,11 @@ mod tests {
     #[test]
     fn available_memory_is_detected_without_procfs() {
         let root = tempfile::tempdir().unwrap();
-        assert_eq!(memory_limit_under_root(root.path(), Some(GIB)), Some(GIB));
+        assert_eq!(read_memory_limit(root.path(), Some(GIB)), Some(GIB));
         let group = root.path().join("sys/fs/cgroup");
         fs::create_dir_all(&group).unwrap();
         fs::write(group.join("memory.max"), "700\n").unwrap();
-        assert_eq!(memory_limit_under_root(root.path(), Some(GIB)), Some(700));
+        assert_eq!(read_memory_limit(root.path(), Some(GIB)), Some(700));
     }
 
     #[test]
@@ -301,7 +301,7 @@ mod tests {
             let path = root.path().join(file);
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(path, text).unwrap();
-            memory_limit_under_root(root.path(), None)
+            read_memory_limit(root.path(), None)
         };
         let groups = "4:cpu,memory:/old/node\n1:cpu:/other\n0::/new/node\n";
         assert_eq!(after("proc/self/cgroup", groups), None);

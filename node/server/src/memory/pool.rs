@@ -165,16 +165,16 @@ impl BytePool {
     }
 
     /// The bytes that count against `max`: the total, less other users' usage beyond half of the pool.
-    fn bytes_against_limit(&self) -> usize {
+    fn effective_used_bytes(&self) -> usize {
         let (pool, own) = match &self.parent {
-            ParentPool::UserShareOf(whole) => (&**whole, self.bytes_above_half_limit(self.used())),
+            ParentPool::UserShareOf(whole) => (&**whole, self.bytes_over_fair_share(self.used())),
             ParentPool::None | ParentPool::SubPoolOf(_) => (self, 0),
         };
         let by_others = pool.over_share_bytes.load(Ordering::Relaxed) - own;
         pool.used().saturating_sub(by_others.max(0).cast_unsigned())
     }
 
-    const fn bytes_above_half_limit(&self, used: usize) -> isize {
+    const fn bytes_over_fair_share(&self, used: usize) -> isize {
         used.saturating_sub(self.max / 2).cast_signed()
     }
 
@@ -195,16 +195,16 @@ impl BytePool {
     }
 
     pub(crate) fn is_full(&self) -> bool {
-        self.max <= self.bytes_against_limit()
+        self.max <= self.effective_used_bytes()
             || (SUB_POOL_FLOOR_BYTES < self.used()
                 && self.parent_of_sub_pool().is_some_and(Self::is_full))
     }
 
     /// True if [`reserve_without_waiting`](Self::reserve_without_waiting) has overdrawn the node's pool to
     /// twice its size, or to three times its size including other users' usage beyond their fair share.
-    pub(crate) fn is_far_over_limit(&self) -> bool {
+    pub(crate) fn is_over_hard_limit(&self) -> bool {
         let pool = self.parent_of_sub_pool().unwrap_or(self);
-        2 * pool.max <= pool.bytes_against_limit()
+        2 * pool.max <= pool.effective_used_bytes()
             || 3 * pool.max <= pool.pool_of_all_users().used()
     }
 
@@ -230,7 +230,7 @@ impl BytePool {
         loop {
             // Register before the check, so that no release is missed.
             let freed = self.pool_of_all_users().freed.notified();
-            if self.bytes_against_limit() < self.max {
+            if self.effective_used_bytes() < self.max {
                 return turn;
             }
             freed.await;
@@ -262,8 +262,8 @@ impl BytePool {
             ParentPool::None => {}
             ParentPool::SubPoolOf(whole) => whole.adjust_used(change),
             ParentPool::UserShareOf(whole) => {
-                let borrowed = self.bytes_above_half_limit(before.wrapping_add_signed(change))
-                    - self.bytes_above_half_limit(before);
+                let borrowed = self.bytes_over_fair_share(before.wrapping_add_signed(change))
+                    - self.bytes_over_fair_share(before);
                 if borrowed != 0 {
                     whole.over_share_bytes.fetch_add(borrowed, Ordering::SeqCst);
                 }
@@ -292,17 +292,18 @@ impl ByteLease {
     ///
     /// Partly received requests could deadlock if each waited for its next bytes. So once half of the pool is
     /// in use, this reserves the whole remainder of the request.
-    pub(crate) async fn grow_to_cover(&mut self, arrived: usize, length: usize) {
-        if !self.try_grow_to_cover(arrived) {
+    pub(crate) async fn grow_to_at_least(&mut self, arrived: usize, length: usize) {
+        if !self.try_grow_to_at_least(arrived) {
             let mut rest = self.pool.reserve(length.max(arrived) - self.bytes).await;
             self.bytes += std::mem::take(&mut rest.bytes);
         }
     }
 
-    /// Like [`grow_to_cover`](Self::grow_to_cover), but returns false instead of reserving the remainder.
-    pub(crate) fn try_grow_to_cover(&mut self, arrived: usize) -> bool {
+    /// Like [`grow_to_at_least`](Self::grow_to_at_least), but returns false instead of reserving the
+    /// remainder.
+    pub(crate) fn try_grow_to_at_least(&mut self, arrived: usize) -> bool {
         let more = arrived.saturating_sub(self.bytes);
-        let has_capacity = more == 0 || self.pool.bytes_against_limit() + more < self.pool.max / 2;
+        let has_capacity = more == 0 || self.pool.effective_used_bytes() + more < self.pool.max / 2;
         if has_capacity {
             self.grow_without_waiting(more);
         }
@@ -311,8 +312,8 @@ impl ByteLease {
 
     /// Takes further bytes, unless other leases fill the pool. As in `reserve`, a small lease always passes.
     pub(crate) fn try_grow(&mut self, bytes: usize) -> bool {
-        let is_small = self.bytes + bytes <= SMALL_LEASE_BYTES && !self.pool.is_far_over_limit();
-        let has_capacity = |pool: &BytePool| pool.bytes_against_limit() < pool.max + self.bytes;
+        let is_small = self.bytes + bytes <= SMALL_LEASE_BYTES && !self.pool.is_over_hard_limit();
+        let has_capacity = |pool: &BytePool| pool.effective_used_bytes() < pool.max + self.bytes;
         let may_grow = is_small || self.pool.self_and_parent().all(has_capacity);
         if may_grow {
             self.grow_without_waiting(bytes);
@@ -402,7 +403,7 @@ mod tests {
         let pool = BytePool::new(100);
         let mut lease = pool.sub_pool_for_user("user").reserve_without_waiting(0);
         for (arrived, used) in [(10, 10), (40, 40), (60, 90), (90, 90)] {
-            lease.grow_to_cover(arrived, 90).now_or_never().unwrap();
+            lease.grow_to_at_least(arrived, 90).now_or_never().unwrap();
             assert_eq!(pool.used(), used);
         }
     }
@@ -424,7 +425,7 @@ mod tests {
         let _one = one.reserve_without_waiting(4 * SMALL_LEASE_BYTES);
         assert!(one.is_full() && poll_lease(pin!(one.reserve(1))).is_none());
         let _two = poll_lease(pin!(two.reserve(4 * SMALL_LEASE_BYTES))).unwrap();
-        assert!(whole.is_full() && !three.is_full() && !three.is_far_over_limit());
+        assert!(whole.is_full() && !three.is_full() && !three.is_over_hard_limit());
         assert!(poll_lease(pin!(three.reserve(SMALL_LEASE_BYTES))).is_some());
         assert!(poll_lease(pin!(three.reserve(SMALL_LEASE_BYTES + 1))).is_none());
     }

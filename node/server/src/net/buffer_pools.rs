@@ -57,13 +57,13 @@ impl BufferPools {
 
     /// Calls [`omit_values_or_reject`] if `pool` is exhausted, or the response exceeds the connection's
     /// `bytes_max`.
-    pub(crate) fn shorten_if_over_budget(
+    pub(crate) fn enforce_response_budget(
         pool: &BytePool,
         response: &mut Response,
         bytes_max: usize,
         count: impl FnOnce(Limit),
     ) {
-        if bytes_max.min(RESPONSE_BYTES_MAX) < response_bytes(response) || pool.is_far_over_limit()
+        if bytes_max.min(RESPONSE_BYTES_MAX) < response_bytes(response) || pool.is_over_hard_limit()
         {
             omit_values_or_reject(response, Limit::AnswerBytes, count);
         }
@@ -91,12 +91,12 @@ impl BufferPools {
         submit: impl FnOnce(Request) -> F,
     ) -> Result<Response, E> {
         let pool = self.responses.sub_pool_for_user(user);
-        let timeout_ms = queueing_timeout_ms(&mut request);
+        let timeout_ms = data_request_timeout_mut(&mut request);
         let share_ms = timeout_ms.as_deref().map_or(0, |ms| ms / 3);
         let wait = MEMORY_WAIT_TIMEOUT.max(Duration::from_millis(share_ms.into()));
         let began = Instant::now();
         let Some(_expected) = reserve_within(&pool, expected, wait).await else {
-            return Ok(Response::Error(reject_for_memory(
+            return Ok(Response::Error(counted_overload_error(
                 Limit::AnswerBytes,
                 metrics,
             )));
@@ -117,7 +117,7 @@ impl BufferPools {
         metrics: &Metrics,
     ) -> Response {
         let pool = &self.responses.sub_pool_for_user(user);
-        Self::shorten_if_over_budget(pool, &mut response, usize::MAX, |limit| {
+        Self::enforce_response_budget(pool, &mut response, usize::MAX, |limit| {
             metrics.count_rejected(limit);
         });
         if let Response::Got(GetReply { siblings, .. })
@@ -166,14 +166,14 @@ pub(crate) async fn reserve_with_timeout(pool: &Arc<BytePool>, bytes: usize) -> 
 }
 
 async fn reserve_within(pool: &Arc<BytePool>, bytes: usize, wait: Duration) -> Option<ByteLease> {
-    if bytes <= SMALL_LEASE_BYTES && !pool.is_far_over_limit() {
+    if bytes <= SMALL_LEASE_BYTES && !pool.is_over_hard_limit() {
         return Some(pool.reserve_without_waiting(bytes));
     }
     timeout(wait, pool.reserve(bytes)).await.ok()
 }
 
 /// Returns the timeout of a request that may spend a part of it in a front end's queue.
-pub(crate) fn queueing_timeout_ms(request: &mut Request) -> Option<&mut u32> {
+pub(crate) fn data_request_timeout_mut(request: &mut Request) -> Option<&mut u32> {
     let timeout_ms = match request {
         Request::Get(get) => &mut get.timeout_ms,
         Request::Put(write) | Request::Delete(write) | Request::Restore(write) => {
@@ -198,7 +198,7 @@ pub(crate) fn queueing_timeout_ms(request: &mut Request) -> Option<&mut u32> {
 }
 
 /// Counts a request that is rejected for lack of memory, and returns its error.
-pub(crate) fn reject_for_memory(limit: Limit, metrics: &Metrics) -> ErrorBody {
+pub(crate) fn counted_overload_error(limit: Limit, metrics: &Metrics) -> ErrorBody {
     metrics.count_rejected(limit);
     overloaded_error(limit)
 }

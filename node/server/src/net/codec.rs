@@ -11,11 +11,11 @@ use super::{
 };
 use crate::{memory::pool::ByteLease, observe::metrics::Metrics};
 
-/// A client's requests wait once it holds `1 / RESPONSE_POOL_PARTS` of the response pool.
-pub(crate) const RESPONSE_POOL_PARTS: usize = 4;
+/// A client's requests wait once it holds `1 / CLIENT_POOL_DIVISOR` of the response pool.
+pub(crate) const CLIENT_POOL_DIVISOR: usize = 4;
 /// How many of those parts one client may fill if its responses are larger than estimated. A client that
 /// stops reading thus cannot starve the others.
-const POOL_PARTS_PER_CLIENT_MAX: usize = RESPONSE_POOL_PARTS - 1;
+const CLIENT_POOL_OVERDRAFT_FACTOR: usize = CLIENT_POOL_DIVISOR - 1;
 
 /// Requests of one client that start together. Each holds a reference until its response is queued.
 pub(crate) struct ClientRequestBatch {
@@ -34,10 +34,10 @@ impl ClientRequestBatch {
             if matches!(response, Response::Written(_)) {
                 return;
             }
-            reject_omitted_conflicts(response);
+            reject_if_conflicts_omitted(response);
         }
         let count = |limit| metrics.count_limit_reached(limit);
-        BufferPools::shorten_if_over_budget(
+        BufferPools::enforce_response_budget(
             &self.send_queue.pool,
             response,
             self.response_bytes_max(),
@@ -46,20 +46,20 @@ impl ClientRequestBatch {
     }
 
     /// Returns the size limit for the connection's next response. It is unlimited while the connection is
-    /// within its sub-pool; beyond that, the total is capped at `POOL_PARTS_PER_CLIENT_MAX` times the
+    /// within its sub-pool; beyond that, the total is capped at `CLIENT_POOL_OVERDRAFT_FACTOR` times the
     /// sub-pool.
     pub(crate) fn response_bytes_max(&self) -> usize {
         let pool = &self.send_queue.pool;
         let reserved = self.leases.as_ref().map_or(0, |[own, _]| own.bytes());
         match pool.used().saturating_sub(reserved) {
             used if used < pool.max() => usize::MAX,
-            used => (POOL_PARTS_PER_CLIENT_MAX * pool.max()).saturating_sub(used),
+            used => (CLIENT_POOL_OVERDRAFT_FACTOR * pool.max()).saturating_sub(used),
         }
     }
 }
 
 /// Replaces the result of a get, a query or a feed with an error if it omits conflicts.
-fn reject_omitted_conflicts(response: &mut Response) {
+fn reject_if_conflicts_omitted(response: &mut Response) {
     let omits = |siblings: &[Version]| siblings.iter().any(|it| it.omitted_conflicts > 0);
     if matches!(response, Response::Got(got) if omits(&got.siblings))
         || matches!(response, Response::Query(page) if page.items.iter().any(|it| omits(&it.siblings)))
@@ -160,10 +160,10 @@ mod tests {
     #[test]
     fn omitted_conflicts_become_error_for_protocol_1_clients() {
         let mut complete = reads(0);
-        complete.iter_mut().for_each(reject_omitted_conflicts);
+        complete.iter_mut().for_each(reject_if_conflicts_omitted);
         assert_eq!(complete, reads(0));
         for mut response in reads(1) {
-            reject_omitted_conflicts(&mut response);
+            reject_if_conflicts_omitted(&mut response);
             assert!(matches!(response, Response::Error(_)), "{response:?}");
         }
     }

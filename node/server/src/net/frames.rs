@@ -86,12 +86,12 @@ impl FrameStream {
 
     /// Accepts the larger frames of messages between nodes, which may carry all versions of a key.
     pub(crate) const fn allow_peer_frame_size(&mut self) {
-        self.reader.raise_limit_for_responses();
+        self.reader.allow_large_frames();
     }
 
     /// Accepts restore requests as large as messages between nodes.
     pub(crate) const fn allow_restore_frame_size(&mut self) {
-        self.reader.raise_limit_for_restores();
+        self.reader.allow_large_restores();
     }
 
     /// Waits for data and appends every complete frame. Returns false at the end of the stream.

@@ -513,7 +513,7 @@ impl Link {
             frames
                 .send_hello(&mut send, &hello, self.cluster)
                 .await
-                .inspect_err(|_| self.check_close_code(&connection))?;
+                .inspect_err(|_| self.detect_removal_notice(&connection))?;
             Ok((connection, (send, frames)))
         };
         let timed_out = async {
@@ -546,7 +546,7 @@ impl Link {
         let (Ok(mut data), Ok(mut bulk), Ok(mut published)) =
             (open().await, open().await, open().await)
         else {
-            self.check_close_code(&connection);
+            self.detect_removal_notice(&connection);
             self.detect_rejection_as_clone(&connection);
             return Some("no streams".to_owned());
         };
@@ -584,7 +584,7 @@ impl Link {
         };
         self.set_connection(None);
         self.detect_rejection_as_clone(&connection);
-        self.check_close_code(&connection);
+        self.detect_removal_notice(&connection);
         connection.close(
             quic_close_code(close::REPLACED),
             b"another connection follows",
@@ -592,7 +592,7 @@ impl Link {
         failure
     }
 
-    fn check_close_code(&self, connection: &Connection) {
+    fn detect_removal_notice(&self, connection: &Connection) {
         if let Some(quinn::ConnectionError::ApplicationClosed(closed)) = connection.close_reason()
             && closed.error_code == quic_close_code(close::REMOVED)
         {

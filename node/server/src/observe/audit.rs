@@ -172,7 +172,7 @@ impl PendingAuditEntry {
     }
 
     /// Returns the sender's address, if this request may revoke its own sender.
-    pub(crate) fn sender_if_self_revocation(&self) -> Option<SocketAddr> {
+    pub(crate) fn self_revoking_client_address(&self) -> Option<SocketAddr> {
         self.address.filter(|_| self.may_revoke_sender)
     }
 

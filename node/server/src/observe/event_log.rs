@@ -77,12 +77,12 @@ pub(crate) fn report_event(event: &Event, name: &dyn Fn(NodeId) -> String, metri
             .count_query_records([*examined, *point_reads, *returned]),
         Event::Paxos { step } => metrics.count_paxos_step(step.as_str()),
         Event::FallbackUsed { .. } | Event::HintDelivered { .. } | Event::HintLost { .. } => {
-            log_hint_event(event, name, metrics);
+            report_hint_event(event, name, metrics);
         }
         Event::DirectoryFenced { .. }
         | Event::Quarantined { .. }
         | Event::Rebuilding { .. }
-        | Event::Rebuilt => log_node_identity_event(event, metrics),
+        | Event::Rebuilt => report_rebuild_event(event, metrics),
         Event::Membership(Membership::Changed(update)) => {
             let node = name(update.node);
             match update.state {
@@ -100,7 +100,7 @@ pub(crate) fn report_event(event: &Event, name: &dyn Fn(NodeId) -> String, metri
         | Event::IndexBuilt { .. }
         | Event::GarbageCollected { .. }
         | Event::DroppedBucketsPurged { .. }
-        | Event::GcBlocked { .. } => log_background_event(event, name, metrics),
+        | Event::GcBlocked { .. } => report_background_event(event, name, metrics),
         Event::MemberMoved { name, address } => {
             tracing::info!(node = name, address, "moved to another address");
         }
@@ -136,7 +136,7 @@ pub(crate) fn report_event(event: &Event, name: &dyn Fn(NodeId) -> String, metri
     clippy::wildcard_enum_match_arm,
     reason = "the caller reports the other events"
 )]
-fn log_background_event(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &Metrics) {
+fn report_background_event(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &Metrics) {
     match event {
         Event::ReplicasCompared {
             peer,
@@ -159,7 +159,7 @@ fn log_background_event(event: &Event, name: &dyn Fn(NodeId) -> String, metrics:
         Event::GarbageCollected { .. }
         | Event::DroppedBucketsPurged { .. }
         | Event::GcBlocked { .. } => {
-            log_gc_event(event, name, metrics);
+            report_gc_event(event, name, metrics);
         }
         Event::IndexBuilt { bucket, index } => {
             metrics.background.indexes_built.inc();
@@ -205,7 +205,7 @@ fn log_background_event(event: &Event, name: &dyn Fn(NodeId) -> String, metrics:
     clippy::wildcard_enum_match_arm,
     reason = "the caller reports the other events"
 )]
-fn log_hint_event(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &Metrics) {
+fn report_hint_event(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &Metrics) {
     match event {
         Event::FallbackUsed {
             owner,
@@ -232,7 +232,7 @@ fn log_hint_event(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &Metr
     clippy::wildcard_enum_match_arm,
     reason = "the caller reports the other events"
 )]
-fn log_node_identity_event(event: &Event, metrics: &Metrics) {
+fn report_rebuild_event(event: &Event, metrics: &Metrics) {
     match event {
         Event::DirectoryFenced { uuid, reason } => {
             metrics.identity_fenced.inc();
@@ -266,14 +266,14 @@ fn log_node_identity_event(event: &Event, metrics: &Metrics) {
     clippy::wildcard_enum_match_arm,
     reason = "the caller reports the rest"
 )]
-fn log_gc_event(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &Metrics) {
+fn report_gc_event(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &Metrics) {
     match event {
         Event::GarbageCollected {
             is_purged: gone,
             key,
             ..
         } => {
-            metrics.background.count_gc_key(*gone);
+            metrics.background.count_gc_result(*gone);
             tracing::debug!(
                 key = key_fingerprint(&key.key),
                 gone,

@@ -77,7 +77,7 @@ const OUTCOMES: [&str; 19] = [
 ];
 const CANCELLED_OUTCOME_INDEX: usize = OUTCOMES.len() - 1;
 
-fn outcome_index(response: &Response) -> usize {
+fn outcome_label_index(response: &Response) -> usize {
     let label = match response {
         Response::Got(reply) if reply.siblings.is_empty() => "not_found",
         Response::Got(_)
@@ -344,7 +344,7 @@ impl Metrics {
     }
 
     pub(crate) fn count_served_request(&self, op: Op, response: &Response, took: Duration) {
-        self.count_request(op, outcome_index(response), took);
+        self.count_request(op, outcome_label_index(response), took);
         if op != Op::Admin {
             self.responses.observe(response);
         }
@@ -429,7 +429,7 @@ impl Metrics {
         }
         self.unreachable.set(gauge(now.unreachable));
         self.background
-            .set_job_time_budget_gauge(now.background_share);
+            .set_background_share_gauge(now.background_share);
         self.background.set_repaired_gauge(now.repaired_records);
         self.background.update_job_times(&now.job_times);
         self.background
@@ -538,7 +538,7 @@ mod tests {
             ErrorCode::Denied,
         ] {
             let response = Response::Error(ErrorBody::new(code, ""));
-            assert_eq!(OUTCOMES[outcome_index(&response)], code.as_str());
+            assert_eq!(OUTCOMES[outcome_label_index(&response)], code.as_str());
         }
     }
 }

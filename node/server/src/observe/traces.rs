@@ -10,9 +10,9 @@ use std::env;
 use quorate_core::message::TraceParent;
 
 #[cfg(not(feature = "otlp"))]
-pub(crate) use self::disabled::{Tracer, parent_in};
+pub(crate) use self::disabled::{Tracer, parse_traceparent};
 #[cfg(feature = "otlp")]
-pub(crate) use self::otlp::{Tracer, parent_in};
+pub(crate) use self::otlp::{Tracer, parse_traceparent};
 use crate::config::{build_info::missing_feature_message, error::ServeError};
 
 tokio::task_local! {

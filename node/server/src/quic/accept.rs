@@ -20,7 +20,7 @@ use tokio::time::timeout;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{
-    duplicate_node_detection::{AdmittedPeerProcesses, PeerRejection, canonical_address},
+    duplicate_node_detection::{DuplicatePeerDetector, PeerRejection, canonical_address},
     join,
     request_reader::{RequestReader, set_receive_window},
 };
@@ -32,7 +32,7 @@ use crate::{
     host::Host,
     memory::{budget::MemoryBudget, pool::BytePool},
     net::{
-        codec::RESPONSE_POOL_PARTS,
+        codec::CLIENT_POOL_DIVISOR,
         frames::{FrameStream, HANDSHAKE_TIMEOUT, HandshakeError, ReceiveError, quic_close_code},
         send_queue::{QueueWriterError, SendQueue},
     },
@@ -40,7 +40,7 @@ use crate::{
 };
 
 /// With this many handshakes in progress, new clients must first prove their address.
-const HANDSHAKES_BEFORE_RETRY: usize = 64;
+const STATELESS_RETRY_THRESHOLD: usize = 64;
 /// The maximum number of connections, and the most bytes of their packets, that wait to be accepted.
 const PENDING_CONNECTIONS_MAX: usize = 4_096;
 const INCOMING_BYTES_MAX: u64 = 4 << 20;
@@ -75,7 +75,7 @@ pub(crate) fn server_config(
 pub(crate) struct QuicAcceptor {
     pub(crate) host: Arc<Host>,
     pub(crate) me: NodeId,
-    pub(crate) peer_processes: Arc<AdmittedPeerProcesses>,
+    pub(crate) peer_processes: Arc<DuplicatePeerDetector>,
     pub(crate) tasks: TaskTracker,
     pub(crate) stop: CancellationToken,
 }
@@ -118,7 +118,7 @@ impl QuicAcceptor {
             };
             let connections = &self.host.connections;
             // Validate the address first, so that spoofed packets neither fill the port nor evict others.
-            let many = HANDSHAKES_BEFORE_RETRY < connections.unauthenticated_count(Port::Quic);
+            let many = STATELESS_RETRY_THRESHOLD < connections.unauthenticated_count(Port::Quic);
             if many && incoming.may_retry() {
                 // Ignore the result: `retry` cannot fail after `may_retry` returned true.
                 let _ = incoming.retry();
@@ -191,7 +191,7 @@ impl QuicAcceptor {
     ) -> Result<(), AcceptError> {
         let check = || {
             self.host
-                .check_credential_still_valid(user)
+                .check_expiry_and_revocation(user)
                 .inspect_err(|why| {
                     connection.close(
                         quic_close_code(close::ACCESS_ENDED),
@@ -300,7 +300,7 @@ impl QuicAcceptor {
         else {
             self.reject_peer(connection, id);
             // Do not audit this: a joining node dials every second, and its join requests are audited.
-            if self.host.is_awaiting_admission(id) {
+            if self.host.is_peer_join_pending(id) {
                 return Ok(());
             }
             return Err(AcceptError::NotAMember(user.principal.name.clone()));
@@ -384,7 +384,7 @@ impl QuicAcceptor {
         reader.push_bytes(datagram);
         if let Ok(Some(frame)) = reader.next_frame() {
             self.host.on_peer_messages([frame], from);
-            self.host.postpone_timer();
+            self.host.rearm_timer_if_early();
         }
     }
 
@@ -427,7 +427,7 @@ impl QuicAcceptor {
             .buffers
             .responses
             .sub_pool_for_user(&principal.name)
-            .sub_pool(RESPONSE_POOL_PARTS);
+            .sub_pool(CLIENT_POOL_DIVISOR);
         let partial_frames =
             BytePool::new(self.host.buffers.requests.max() / PARTIAL_FRAMES_DIVISOR);
         let spawn = |send, frames| {

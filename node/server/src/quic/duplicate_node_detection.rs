@@ -60,12 +60,12 @@ impl PeerRejection {
 }
 
 /// The admitted processes of all peers that have connected.
-pub(crate) struct AdmittedPeerProcesses {
+pub(crate) struct DuplicatePeerDetector {
     endpoint: Endpoint,
     admitted: Mutex<BTreeMap<NodeId, PeerProcess>>,
 }
 
-impl AdmittedPeerProcesses {
+impl DuplicatePeerDetector {
     pub(crate) fn new(endpoint: Endpoint) -> Self {
         Self {
             endpoint,
@@ -73,7 +73,7 @@ impl AdmittedPeerProcesses {
         }
     }
 
-    fn lock_admitted_processes(&self) -> MutexGuard<'_, BTreeMap<NodeId, PeerProcess>> {
+    fn lock_peer_processes(&self) -> MutexGuard<'_, BTreeMap<NodeId, PeerProcess>> {
         self.admitted.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -91,7 +91,7 @@ impl AdmittedPeerProcesses {
             process: hello.map(|hello| hello.process),
             address: canonical_address(connection.remote_address()),
         };
-        let admitted = self.lock_admitted_processes().get(&id).copied();
+        let admitted = self.lock_peer_processes().get(&id).copied();
         let is_new = admitted.is_none_or(|admitted| admitted.process != caller.process);
         if is_new && admitted.is_none_or(|admitted| admitted.address != caller.address) {
             let found = timeout(DNS_LOOKUP_TIMEOUT, Resolver::system().addresses(listed)).await;
@@ -106,7 +106,7 @@ impl AdmittedPeerProcesses {
                 addresses.insert(0, admitted.address);
             }
             let is_contested = || {
-                has_moved && hello.is_some_and(|hello| host.peer_runs_as_other_process(id, hello))
+                has_moved && hello.is_some_and(|hello| host.gossip_reports_other_process(id, hello))
             };
             let may_respond = || is_contested() || (has_moved && host.is_peer_reachable(id));
             let probe = timeout(
@@ -126,7 +126,7 @@ impl AdmittedPeerProcesses {
             }
         }
         if connection.close_reason().is_none() {
-            self.lock_admitted_processes().insert(id, caller);
+            self.lock_peer_processes().insert(id, caller);
             if let Some(hello) = hello.filter(|_| is_new) {
                 host.on_new_peer_process(id, hello);
             }
@@ -139,7 +139,7 @@ impl AdmittedPeerProcesses {
         if let Some(ConnectionError::ApplicationClosed(closed)) = connection.close_reason()
             && closed.error_code == quic_close_code(close::SHUTDOWN)
         {
-            self.lock_admitted_processes().remove(&peer);
+            self.lock_peer_processes().remove(&peer);
         }
     }
 
@@ -157,7 +157,7 @@ impl AdmittedPeerProcesses {
         let connection = connect_any(&self.endpoint, &config, addresses.into_iter())
             .await?
             .ok()?;
-        host.check_credential_still_valid(&User::from_connection(&connection).ok()?)
+        host.check_expiry_and_revocation(&User::from_connection(&connection).ok()?)
             .ok()?;
         let (mut send, recv) = connection.open_bi().await.ok()?;
         // Pose as a join request, so that the peer neither treats this as a link nor probes in return.

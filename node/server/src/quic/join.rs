@@ -137,7 +137,7 @@ impl Joiner {
     /// Asks all members once, and passes each response to `responded`. Blocks for
     /// at most [`PROBE_TIMEOUT`]. For `unopenable`, see [`JoinStatus`]. `rejected` receives a description of
     /// each rejection.
-    pub(crate) fn ask_all_members_once(
+    pub(crate) fn announce_unopenable_store(
         &self,
         unopenable: &str,
         mut rejected: impl FnMut(String),
@@ -228,7 +228,7 @@ impl Joiner {
         unopenable: Option<&str>,
     ) -> Result<(User, JoinResponse), JoinError> {
         // A slow lookup must not use up the time for the handshake.
-        let resolved = Resolver::system().until_resolved(address).await;
+        let resolved = Resolver::system().wait_for_address(address).await;
         resolved.map_err(ConnectFailure::Dns)?;
         let pending = Box::pin(self.exchange_join_frames(credentials, address, unopenable));
         timeout(HANDSHAKE_TIMEOUT, pending)
@@ -297,7 +297,7 @@ impl Joiner {
             if ended.run_until_cancelled(pause).await.is_none() {
                 return;
             }
-            if !host.awaits_partitions()
+            if !host.has_yet_to_join_ring()
                 && host.has_outbound_connection()
                 && host.has_inbound_connection()
             {
@@ -326,7 +326,7 @@ impl Joiner {
         // The certificates may have been reloaded since the start.
         match self.request_join(&host.credentials(), address, None).await {
             Ok((from, join_response)) => match (
-                host.check_credential_still_valid(&from),
+                host.check_expiry_and_revocation(&from),
                 &from.principal.name,
             ) {
                 (Ok(()), name) if is_expected(name) => {

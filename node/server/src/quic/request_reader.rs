@@ -16,7 +16,7 @@ use crate::{
         response_size_estimates::BucketEstimateIndex,
     },
     net::{
-        buffer_pools::{MEMORY_WAIT_TIMEOUT, reject_for_memory},
+        buffer_pools::{MEMORY_WAIT_TIMEOUT, counted_overload_error},
         codec::{
             ClientRequestBatch, decode_request, positions_of_cancel_frames,
             remove_cancelled_requests, send_response,
@@ -137,7 +137,8 @@ impl RequestReader {
             let requests = match large {
                 Some(lease) => lease,
                 None if written == 0
-                    || (written <= SMALL_LEASE_BYTES && !self.request_pool.is_far_over_limit()) =>
+                    || (written <= SMALL_LEASE_BYTES
+                        && !self.request_pool.is_over_hard_limit()) =>
                 {
                     self.request_pool.reserve_without_waiting(written)
                 }
@@ -181,7 +182,7 @@ impl RequestReader {
         while frames.is_empty() {
             if timeout(
                 MEMORY_WAIT_TIMEOUT,
-                lease.grow_to_cover(arrived.min(length), length),
+                lease.grow_to_at_least(arrived.min(length), length),
             )
             .await
             .is_err()
@@ -195,7 +196,7 @@ impl RequestReader {
     }
 
     fn reject_over_memory_limit(&self, id: u64, limit: Limit) {
-        let error = reject_for_memory(limit, &self.host.metrics);
+        let error = counted_overload_error(limit, &self.host.metrics);
         send_response(&self.send_queue, id, &Response::Error(error));
     }
 }

@@ -116,7 +116,7 @@ impl Waiter<'_> {
     /// Waits until this waiter is the first of its wait queue, and the key has a value. It stays the first
     /// until it is dropped, even if a client of another node takes the value. With `has_wrong_type`, the
     /// value that ended the last wait does not count. Fails if this node loses the bucket's quorum.
-    pub(super) async fn await_turn_and_value(
+    pub(super) async fn wait_until_poppable(
         mut self,
         keys: &KeyQueues,
         caller: &RedisCaller,

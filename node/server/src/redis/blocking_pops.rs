@@ -24,7 +24,7 @@ use super::{
     reply_queue::await_single_reply,
     session::{POP_ARGS_BYTES_MAX, RedisSession},
 };
-use crate::net::buffer_pools::reject_for_memory;
+use crate::net::buffer_pools::counted_overload_error;
 
 /// The maximum number of keys of one blocking pop.
 const KEYS_MAX: usize = 256;
@@ -122,13 +122,17 @@ impl RedisSession {
         let frontend = &*self.frontend;
         let mut waiters = FuturesUnordered::new();
         for key in keys {
-            let too_many =
-                || error_reply(&reject_for_memory(Limit::Waiters, &frontend.host.metrics));
+            let too_many = || {
+                error_reply(&counted_overload_error(
+                    Limit::Waiters,
+                    &frontend.host.metrics,
+                ))
+            };
             let waiter = frontend
                 .wait_queues
                 .enqueue_waiter(&self.caller.user, &database.bucket, key, pop.is_zset())
                 .ok_or_else(too_many)?;
-            waiters.push(waiter.await_turn_and_value(
+            waiters.push(waiter.wait_until_poppable(
                 &frontend.key_queues,
                 &self.caller,
                 &frontend.readiness,
@@ -161,7 +165,7 @@ impl RedisSession {
                 Some(reply) => return Ok(reply),
                 None => false,
             };
-            waiters.push(waiter.await_turn_and_value(
+            waiters.push(waiter.wait_until_poppable(
                 &frontend.key_queues,
                 &self.caller,
                 &frontend.readiness,

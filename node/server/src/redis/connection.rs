@@ -26,7 +26,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     read_ahead::{InputEndReason, ReadAheadInput},
-    reply_queue::{BlockedOperationCounter, Disconnect, ReplyQueueReceiver, ReplyQueueSender},
+    reply_queue::{ConnectionStallCounter, Disconnect, ReplyQueueReceiver, ReplyQueueSender},
     session::{COMMAND_OVERHEAD_BYTES, RedisSession},
     shared_state::RedisFrontend,
     transaction::QueuedBytes,
@@ -61,7 +61,7 @@ pub(super) async fn serve_connection<S>(
 {
     let (reader, writer) = split(stream);
     let (outbox, outgoing) = ReplyQueueSender::new();
-    let stalls = BlockedOperationCounter::default();
+    let stalls = ConnectionStallCounter::default();
     let session = RedisSession::new(
         frontend.clone(),
         handle.clone(),
@@ -199,7 +199,7 @@ impl CommandReader {
                     Ok(message) => self.session.queue_reply(message).await.ok()?,
                     Err(rejection) => return Some(rejection),
                 },
-                last_error = wait_for_client_stall(&frontend, &caller.user, self.receiving_since) => {
+                last_error = detect_stalled_upload(&frontend, &caller.user, self.receiving_since) => {
                     return last_error;
                 }
             }
@@ -272,7 +272,7 @@ async fn reserve_command_memory(
         ));
     }
     let pool = &frontend.host.buffers.requests.sub_pool_for_user(user);
-    let missing = parser.argument_bytes_missing();
+    let missing = parser.bytes_to_finish_argument();
     // Limit a connection to half of the pool, but always allow one value of the maximum size.
     let bytes_max = (pool.max() / 2).max(BODY_BYTES_MAX);
     let bytes_max = bytes_max.saturating_sub(queued.total - queued.small_commands);
@@ -284,7 +284,7 @@ async fn reserve_command_memory(
     }
     if lease
         .get_or_insert_with(|| pool.reserve_without_waiting(0))
-        .try_grow_to_cover(parser.buffered_bytes() + queued.small_commands)
+        .try_grow_to_at_least(parser.buffered_bytes() + queued.small_commands)
     {
         return Ok(true);
     }
@@ -306,7 +306,7 @@ async fn reserve_command_memory(
 
 /// Completes when a client that has held a large lease from the time `since` stalls or sends too slowly. If
 /// others need the memory, returns an error early, before they are rejected. Never completes without `since`.
-async fn wait_for_client_stall(
+async fn detect_stalled_upload(
     frontend: &RedisFrontend,
     user: &str,
     since: Option<Instant>,
@@ -399,7 +399,7 @@ struct ReplyWriter<S> {
     large_replies: Arc<BytePool>,
     /// The estimated size of a reply.
     reply_estimate: Arc<AtomicUsize>,
-    stalls: BlockedOperationCounter,
+    stalls: ConnectionStallCounter,
     /// Cancelled when a write fails.
     disconnected: CancellationToken,
 }

@@ -27,7 +27,7 @@ use super::{
 
 /// Where a command runs.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum InsideOrOutsideMulti {
+pub(super) enum TransactionContext {
     TopLevel,
     /// Within `EXEC`, where no command may block.
     InTransaction,
@@ -43,7 +43,7 @@ impl RedisSession {
         if let CommandHandler::Exec = command.handler {
             return Box::pin(self.on_exec()).await;
         }
-        self.dispatch(command, argv, InsideOrOutsideMulti::TopLevel)
+        self.dispatch(command, argv, TransactionContext::TopLevel)
             .await
     }
 
@@ -52,7 +52,7 @@ impl RedisSession {
         &mut self,
         command: &CommandSpec,
         argv: &[Bytes],
-        nesting: InsideOrOutsideMulti,
+        nesting: TransactionContext,
     ) -> Result<PendingReply, Reply> {
         let arguments = &argv[1..];
         // Box the rarer handlers, so that their futures do not inflate every idle connection.
@@ -62,7 +62,7 @@ impl RedisSession {
                 return Box::pin(self.on_eval(command, source, arguments)).await;
             }
             CommandHandler::Pop(pop) => {
-                let may_wait = nesting == InsideOrOutsideMulti::TopLevel;
+                let may_wait = nesting == TransactionContext::TopLevel;
                 Box::pin(self.on_blocking_pop(pop, command.name, arguments, may_wait)).await
             }
             CommandHandler::Keyspace(command) => {
@@ -111,7 +111,7 @@ impl RedisSession {
                 self.drain_pipeline()
                     .await
                     .map_err(|Disconnect| Reply::error("the connection is closing"))?;
-                Box::pin(self.run_on_collections(&database, command, &argv[1..])).await?
+                Box::pin(self.run_multi_key_range_command(&database, command, &argv[1..])).await?
             }
         };
         Ok(PendingReply::Ready(reply))

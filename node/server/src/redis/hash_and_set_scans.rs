@@ -60,7 +60,7 @@ fn member_name(item: &QueryItem) -> Bytes {
     item.sort.slice(1..)
 }
 
-fn item_value_reply(item: &QueryItem) -> Result<Reply, Reply> {
+fn hash_value_reply(item: &QueryItem) -> Result<Reply, Reply> {
     siblings_error(&item.sort, &item.siblings).map_or(Ok(()), Err)?;
     let stored = item
         .siblings
@@ -78,7 +78,7 @@ fn item_value_reply(item: &QueryItem) -> Result<Reply, Reply> {
 
 impl RedisSession {
     /// Runs a command on the keys among its arguments. The connection's earlier commands must have finished.
-    pub(super) async fn run_on_collections(
+    pub(super) async fn run_multi_key_range_command(
         &self,
         database: &Database,
         command: &CommandSpec,
@@ -86,7 +86,7 @@ impl RedisSession {
     ) -> Result<Reply, Reply> {
         let CommandHandler::Key(_, ArgumentGrouping::Each(_, joined)) = command.handler else {
             return self
-                .run_on_collection(database, command, &operands[0], &operands[1..])
+                .run_range_command(database, command, &operands[0], &operands[1..])
                 .await;
         };
         let replies = self.run_on_each_key(database, command, operands).await;
@@ -94,7 +94,7 @@ impl RedisSession {
     }
 
     /// Runs a command on one collection.
-    pub(super) async fn run_on_collection(
+    pub(super) async fn run_range_command(
         &self,
         database: &Database,
         command: &CommandSpec,
@@ -139,11 +139,11 @@ impl RedisSession {
             })
             .await
             .map(Reply::Array),
-            SortedBucketRangeCommand::HVals => collect_items(pages(FIELD_PREFIX), item_value_reply)
+            SortedBucketRangeCommand::HVals => collect_items(pages(FIELD_PREFIX), hash_value_reply)
                 .await
                 .map(Reply::Array),
             SortedBucketRangeCommand::HGetAll => collect_items(pages(FIELD_PREFIX), |item| {
-                Ok((Reply::Bulk(member_name(item)), item_value_reply(item)?))
+                Ok((Reply::Bulk(member_name(item)), hash_value_reply(item)?))
             })
             .await
             .map(Reply::Map),
@@ -268,7 +268,7 @@ impl RedisSession {
             found.push(Reply::Bulk(member_name(item)));
             found.extend(
                 (has_values && !options.names_only)
-                    .then(|| item_value_reply(item))
+                    .then(|| hash_value_reply(item))
                     .transpose()?,
             );
         }

@@ -39,13 +39,13 @@ use super::{
     contended_key_locks::{AdvisoryLocks, KeyAccessKind},
     reply_queue::{RepliesWithMemoryLease, into_single_reply},
     script_limits::{
-        ScriptResourceLimiter, SlowScriptPermit, cpu_deadline, try_reserve_reply_memory,
+        CommandResourceLimiter, SlowScriptPermit, cpu_deadline, try_reserve_reply_memory,
     },
 };
 use crate::{
     host::Host,
     memory::pool::{ByteLease, FairSemaphore, Permit},
-    net::buffer_pools::reject_for_memory,
+    net::buffer_pools::counted_overload_error,
 };
 
 /// The maximum number of queues that share a task, and so a thread.
@@ -105,7 +105,7 @@ struct ReplySender {
 }
 
 /// A queue that no task drives yet.
-type UnstartedQueue = (BucketAndKey, KeyQueue<ReplySender>);
+type NewKeyQueue = (BucketAndKey, KeyQueue<ReplySender>);
 
 /// Separates the node's errors from its other responses. `None` means that the node has stopped.
 fn node_response_to_result(response: Option<Response>) -> Result<Response, ErrorBody> {
@@ -130,7 +130,7 @@ pub(super) struct KeyQueues {
     tasks: TaskTracker,
     /// The name of the bucket behind each Redis database.
     bucket_names: Vec<String>,
-    pub(super) quotas: ScriptResourceLimiter,
+    pub(super) quotas: CommandResourceLimiter,
     /// Limits concurrent requests. Redis clients wait for a permit, because they do not retry rejections.
     /// They get a third of the node's request limit, which leaves capacity for the user's other clients.
     request_permits: FairSemaphore,
@@ -157,7 +157,7 @@ impl KeyQueues {
         Self {
             request_permits: FairSemaphore::new(host.buffers.budget.core_limits().requests_max / 3),
             contention: AdvisoryLocks::new(move |broadcast| relay.broadcast(broadcast.encode())),
-            quotas: ScriptResourceLimiter::new(host.clone()),
+            quotas: CommandResourceLimiter::new(host.clone()),
             host,
             tasks,
             bucket_names,
@@ -189,7 +189,7 @@ impl KeyQueues {
             Duration::from_millis(NODE_REQUEST_TIMEOUT_MS.into()),
             self.request_permits.acquire(&caller.user),
         );
-        let rejected = |_| reject_for_memory(Limit::RequestsInFlight, &self.host.metrics);
+        let rejected = |_| counted_overload_error(Limit::RequestsInFlight, &self.host.metrics);
         permit.await.map_err(rejected)
     }
 
@@ -247,7 +247,7 @@ impl KeyQueues {
     }
 
     /// True if the database is known to keep each key in one record.
-    pub(super) fn is_non_collection_database(&self, number: u32) -> bool {
+    pub(super) fn is_known_unsorted_database(&self, number: u32) -> bool {
         let inner = self.lock_queue_table();
         inner
             .databases
@@ -311,7 +311,7 @@ impl KeyQueues {
         receivers
     }
 
-    async fn run_queues(self: Arc<Self>, group: Vec<UnstartedQueue>, opener: Arc<RedisCaller>) {
+    async fn run_queues(self: Arc<Self>, group: Vec<NewKeyQueue>, opener: Arc<RedisCaller>) {
         let run = |queue| self.clone().run_queue(queue, opener.clone());
         let queues: FuturesUnordered<_> = group.into_iter().map(run).collect();
         queues.count().await;
@@ -328,7 +328,7 @@ impl KeyQueues {
         memory_deadline: Option<Instant>,
     ) -> (
         oneshot::Receiver<RepliesWithMemoryLease>,
-        Option<UnstartedQueue>,
+        Option<NewKeyQueue>,
     ) {
         let (sender, receiver) = oneshot::channel();
         let lease = caller.reply_pool.reserve_without_waiting(0);
@@ -404,7 +404,7 @@ impl KeyQueues {
     /// Runs the queued Redis commands of one key until none is left.
     async fn run_queue(
         self: Arc<Self>,
-        (queue_key, mut queue): UnstartedQueue,
+        (queue_key, mut queue): NewKeyQueue,
         opener: Arc<RedisCaller>,
     ) {
         let mut env = CommandEnv::new(self.random_u64());
@@ -421,7 +421,7 @@ impl KeyQueues {
             }
             let keys = self.clone();
             // An expensive batch runs on a thread from the quota of the oldest submission's user.
-            let is_heavy = !queue.is_advance_cheap(response.as_ref());
+            let is_heavy = !queue.can_advance_inline(response.as_ref());
             let payer = queue
                 .oldest_waiter()
                 .filter(|_| is_heavy)
@@ -447,7 +447,7 @@ impl KeyQueues {
             }
             // The permit for a slow run is valid for one run only.
             let last_permit = slow.take();
-            if let Some((waiter, shortage)) = queue.deferred_submission() {
+            if let Some((waiter, shortage)) = queue.take_deferred_job() {
                 match self
                     .quotas
                     .wait_for_thread_or_memory(

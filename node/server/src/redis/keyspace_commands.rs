@@ -381,7 +381,7 @@ impl RedisSession {
         }
         let mut replies = Vec::with_capacity(keys.len());
         for key in keys {
-            match self.run_on_collection(database, command, key, &[]).await {
+            match self.run_range_command(database, command, key, &[]).await {
                 Ok(reply) => replies.push(reply),
                 Err(error) => {
                     replies.push(error);
@@ -501,7 +501,7 @@ impl RedisSession {
             more => return Err(key_siblings_error(more.len())),
         };
         let stored = version.value.clone().unwrap_or_default();
-        let step = KeyCommand::write_copy_destination(stored, version.expires_at_ms, replaces);
+        let step = KeyCommand::for_copy_destination(stored, version.expires_at_ms, replaces);
         let destination = Name::from_key(args[1].clone());
         Ok(
             await_single_reply(self.frontend.key_queues.submit_key_commands(

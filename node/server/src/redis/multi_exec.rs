@@ -12,7 +12,7 @@ use quorate_wire::Name;
 
 use super::{
     authorization::required_database_role,
-    dispatch::InsideOrOutsideMulti,
+    dispatch::TransactionContext,
     key_queues::Database,
     reply_queue::{PendingReply, await_replies},
     session::RedisSession,
@@ -156,7 +156,7 @@ impl RedisSession {
             all.push(match one.key {
                 Some(_) => key_replies.next().unwrap_or(Reply::Nil),
                 None => {
-                    self.run_keyless_or_multi_key(one, &mut bytes_left, &mut lease)
+                    self.dispatch_queued_command(one, &mut bytes_left, &mut lease)
                         .await
                 }
             });
@@ -202,7 +202,7 @@ impl RedisSession {
                 bytes_left = bytes_left.saturating_sub(bytes);
             } else {
                 all.push(
-                    self.run_keyless_or_multi_key(first, &mut bytes_left, &mut lease)
+                    self.dispatch_queued_command(first, &mut bytes_left, &mut lease)
                         .await,
                 );
             }
@@ -239,7 +239,7 @@ impl RedisSession {
     }
 
     /// Runs a keyless or multi-key command. Charges its reply to `lease`, and deducts it from `bytes_left`.
-    async fn run_keyless_or_multi_key(
+    async fn dispatch_queued_command(
         &mut self,
         QueuedCommand { command, argv, .. }: QueuedCommand,
         bytes_left: &mut usize,
@@ -247,7 +247,7 @@ impl RedisSession {
     ) -> Reply {
         let begun = match self.check_batch_may_continue(*bytes_left, lease).await {
             Ok(()) => {
-                self.dispatch(command, &argv, InsideOrOutsideMulti::InTransaction)
+                self.dispatch(command, &argv, TransactionContext::InTransaction)
                     .await
             }
             Err(error) => Err(error),

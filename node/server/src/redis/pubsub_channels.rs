@@ -38,7 +38,7 @@ const SUBSCRIPTION_OVERHEAD_BYTES: usize = 512;
 /// Each byte of a pattern counts as this many, because every message is compared with every pattern.
 const PATTERN_COST_MULTIPLIER: usize = 256;
 /// The minimum length charged for a pattern, to cover its compiled form.
-const PATTERN_BYTES_MIN: usize = 10;
+const PATTERN_COST_BYTES_MIN: usize = 10;
 /// One user may use `1 / USER_SHARE_DIVISOR` of the node's memory for subscriptions.
 const USER_SHARE_DIVISOR: usize = 2;
 /// The memory of an unread message, in addition to its channel and payload.
@@ -66,20 +66,20 @@ pub(super) fn check_name_length(topic: SubscriptionKind, name: &[u8]) -> Result<
 }
 
 /// Returns the bytes charged for a subscription.
-fn subscription_bytes(topic: SubscriptionKind, name: &[u8]) -> usize {
+fn subscription_cost_bytes(topic: SubscriptionKind, name: &[u8]) -> usize {
     match topic {
         SubscriptionKind::Channel | SubscriptionKind::Shard => {
             SUBSCRIPTION_OVERHEAD_BYTES + name.len()
         }
         SubscriptionKind::Pattern => {
             SUBSCRIPTION_OVERHEAD_BYTES
-                + PATTERN_COST_MULTIPLIER * name.len().max(PATTERN_BYTES_MIN)
+                + PATTERN_COST_MULTIPLIER * name.len().max(PATTERN_COST_BYTES_MIN)
         }
     }
 }
 
 /// A message for the subscribers of one channel or pattern.
-struct MessageForSubscribers {
+struct SharedPubSubMessage {
     message: PubSubMessage,
     pattern: Option<Bytes>,
     /// The value of `ChannelTable::byte_offset` when the message arrived.
@@ -87,7 +87,7 @@ struct MessageForSubscribers {
     _lease: ByteLease,
 }
 
-impl MessageForSubscribers {
+impl SharedPubSubMessage {
     fn memory_bytes(&self) -> usize {
         MESSAGE_OVERHEAD_BYTES + self.message.channel.len() + self.message.payload.len()
     }
@@ -103,14 +103,14 @@ struct SubscriberBacklogStats {
 
 /// A message for one connection. It is part of the connection's backlog until it is dropped.
 pub(super) struct QueuedMessage {
-    delivery: Arc<MessageForSubscribers>,
+    delivery: Arc<SharedPubSubMessage>,
     backlog: Arc<SubscriberBacklogStats>,
 }
 
 impl QueuedMessage {
     /// Returns the subscriber's reply. The message stays in the backlog until the reply has been written.
     pub(super) fn into_reply(self) -> Reply {
-        let MessageForSubscribers {
+        let SharedPubSubMessage {
             message, pattern, ..
         } = &*self.delivery;
         let word = |word: &'static str| Reply::Bulk(word.into());
@@ -257,7 +257,7 @@ impl SubscriptionRegistry {
     ) -> Result<(), Reply> {
         let weight: usize = names
             .iter()
-            .map(|name| subscription_bytes(topic, name))
+            .map(|name| subscription_cost_bytes(topic, name))
             .sum();
         let table = &mut *self.lock_table();
         let of_user = self.subscription_pool.sub_pool_for_user(user);
@@ -297,7 +297,7 @@ impl SubscriptionRegistry {
                 at,
                 (
                     mailbox.clone(),
-                    of_user.reserve_without_waiting(subscription_bytes(topic, name)),
+                    of_user.reserve_without_waiting(subscription_cost_bytes(topic, name)),
                 ),
             );
         }
@@ -322,7 +322,7 @@ impl SubscriptionRegistry {
         };
         subscribers.remove(at);
         subscribers.shrink_to(2 * subscribers.len());
-        *charged_bytes -= subscription_bytes(topic, name);
+        *charged_bytes -= subscription_cost_bytes(topic, name);
         if subscribers.is_empty() {
             names.remove(name);
             if topic == SubscriptionKind::Pattern {
@@ -367,7 +367,7 @@ impl SubscriptionRegistry {
         } else {
             self.patterns_for_channel(user, &message.channel).await
         };
-        let (receivers, ends_burst) = self.post_to_subscribers(&message, patterns);
+        let (receivers, ends_burst) = self.fan_out_to_mailboxes(&message, patterns);
         if ends_burst {
             yield_now().await;
         }
@@ -408,7 +408,7 @@ impl SubscriptionRegistry {
 
     /// Posts a message to the subscribers of its channel and of these patterns. Returns their number, and
     /// whether the message ends a burst.
-    fn post_to_subscribers(&self, message: &PubSubMessage, patterns: Vec<Bytes>) -> (usize, bool) {
+    fn fan_out_to_mailboxes(&self, message: &PubSubMessage, patterns: Vec<Bytes>) -> (usize, bool) {
         let table = &mut *self.lock_table();
         let direct = if message.is_sharded {
             SubscriptionKind::Shard
@@ -444,7 +444,7 @@ impl SubscriptionRegistry {
                 MESSAGE_OVERHEAD_BYTES + subscribers.len() * size_of::<QueuedMessage>(),
             );
             table.byte_offset += lease.bytes() as u64;
-            let delivery = Arc::new(MessageForSubscribers {
+            let delivery = Arc::new(SharedPubSubMessage {
                 message: message.clone(),
                 pattern,
                 byte_offset: table.byte_offset,
@@ -468,7 +468,7 @@ impl SubscriptionRegistry {
     fn push_to_mailbox(
         &self,
         mailbox: &SubscriberMailbox,
-        delivery: &Arc<MessageForSubscribers>,
+        delivery: &Arc<SharedPubSubMessage>,
     ) -> bool {
         let backlog = mailbox.backlog.clone();
         if backlog.overflowed.is_cancelled() {

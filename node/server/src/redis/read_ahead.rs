@@ -147,17 +147,17 @@ const fn memory_cost(chunk: &Bytes) -> usize {
 mod tests {
     use tokio::io::{AsyncWriteExt as _, DuplexStream, duplex};
 
-    use super::{super::reply_queue::BlockedOperationCounter, *};
+    use super::{super::reply_queue::ConnectionStallCounter, *};
 
     fn input(
         pool_bytes: usize,
     ) -> (
         DuplexStream,
         ReadAheadInput<DuplexStream>,
-        BlockedOperationCounter,
+        ConnectionStallCounter,
     ) {
         let (client, server) = duplex(1 << 10);
-        let stalls = BlockedOperationCounter::default();
+        let stalls = ConnectionStallCounter::default();
         let input = ReadAheadInput::new(
             server,
             BytePool::new(pool_bytes),

@@ -131,7 +131,7 @@ impl ReplyQueueSender {
     }
 
     /// Returns how many replies were ever queued.
-    pub(super) const fn replies_ever_queued(&self) -> u64 {
+    pub(super) const fn total_replies_queued(&self) -> u64 {
         self.sent
     }
 
@@ -156,12 +156,12 @@ impl ReplyQueueSender {
 /// Counts the blocked writes and blocking pops on a connection. While there are any, the connection reads
 /// ahead.
 #[derive(Clone, Default)]
-pub(super) struct BlockedOperationCounter(Arc<watch::Sender<usize>>);
+pub(super) struct ConnectionStallCounter(Arc<watch::Sender<usize>>);
 
 /// Marks a connection as stalled until it is dropped.
-pub(super) struct StalledConnectionGuard(BlockedOperationCounter);
+pub(super) struct StalledConnectionGuard(ConnectionStallCounter);
 
-impl BlockedOperationCounter {
+impl ConnectionStallCounter {
     pub(super) fn mark_connection_stalled(&self) -> StalledConnectionGuard {
         self.0.send_modify(|count| *count += 1);
         StalledConnectionGuard(self.clone())

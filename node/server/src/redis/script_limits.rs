@@ -12,7 +12,7 @@ use std::{
 };
 
 use nix::time::ClockId;
-use quorate_redis::{ExecutionDeadline, key_queue::ScriptDeferReason};
+use quorate_redis::{ExecutionDeadline, key_queue::DeferralReason};
 use quorate_wire::{ErrorBody, ErrorCode, Limit};
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
@@ -21,7 +21,7 @@ use super::caller_identity::{RedisCaller, client_gone_error};
 use crate::{
     host::Host,
     memory::pool::{ByteLease, BytePool, FairSemaphore, Permit},
-    net::buffer_pools::{TINY_RESPONSE_BYTES, reject_for_memory, reserve_with_timeout},
+    net::buffer_pools::{TINY_RESPONSE_BYTES, counted_overload_error, reserve_with_timeout},
 };
 
 /// The maximum number of threads that apply expensive Redis commands of one user at a time.
@@ -38,7 +38,7 @@ pub(super) const FIRST_TIME_SLICE: Duration = Duration::from_millis(20);
 const REPLY_POOL_DIVISOR: usize = 4;
 
 /// The threads and the memory for expensive commands.
-pub(super) struct ScriptResourceLimiter {
+pub(super) struct CommandResourceLimiter {
     host: Arc<Host>,
     threads: FairSemaphore,
     slow_threads: FairSemaphore,
@@ -54,7 +54,7 @@ pub(super) struct SlowScriptPermit {
     _permits: [Permit; 2],
 }
 
-impl ScriptResourceLimiter {
+impl CommandResourceLimiter {
     pub(super) fn new(host: Arc<Host>) -> Self {
         Self {
             threads: FairSemaphore::new(THREADS_MAX),
@@ -87,13 +87,11 @@ impl ScriptResourceLimiter {
     pub(super) async fn wait_for_thread_or_memory(
         &self,
         caller: &RedisCaller,
-        shortage: ScriptDeferReason,
+        shortage: DeferralReason,
         lease: &mut ByteLease,
         slow: Option<SlowScriptPermit>,
     ) -> Result<Option<SlowScriptPermit>, ErrorBody> {
-        if slow.is_some()
-            && shortage == ScriptDeferReason::Time
-            && !caller.disconnected.is_cancelled()
+        if slow.is_some() && shortage == DeferralReason::Time && !caller.disconnected.is_cancelled()
         {
             let seconds = SLOW_TIME_SLICE.as_secs();
             let message = format!(
@@ -101,14 +99,14 @@ impl ScriptResourceLimiter {
             );
             return Err(ErrorBody::new(ErrorCode::InvalidArgument, message));
         }
-        let is_slow = slow.is_some() || shortage == ScriptDeferReason::Time;
+        let is_slow = slow.is_some() || shortage == DeferralReason::Time;
         drop(slow);
-        if let ScriptDeferReason::Memory(bytes) = shortage {
+        if let DeferralReason::Memory(bytes) = shortage {
             // Release the lease first: runs that hold memory while waiting for more could deadlock.
             *lease = caller.reply_pool.reserve_without_waiting(0);
             let reserved = reserve_with_timeout(&caller.reply_pool, bytes).await;
             *lease = reserved
-                .ok_or_else(|| reject_for_memory(Limit::AnswerBytes, &self.host.metrics))?;
+                .ok_or_else(|| counted_overload_error(Limit::AnswerBytes, &self.host.metrics))?;
         }
         if !is_slow {
             return Ok(None);

@@ -31,8 +31,8 @@ use super::{
     pipeline_order::PipelinedKeyAccess,
     pubsub::Subscriber,
     reply_queue::{
-        BlockedOperationCounter, Disconnect, PendingReply, RepliesWithMemoryLease,
-        ReplyQueueSender, await_single_reply,
+        ConnectionStallCounter, Disconnect, PendingReply, RepliesWithMemoryLease, ReplyQueueSender,
+        await_single_reply,
     },
     scripts::TimeSpentInSlowScripts,
     server_commands::{self, ClientState},
@@ -66,7 +66,7 @@ pub(super) struct RedisSession {
     pub(super) frontend: Arc<RedisFrontend>,
     transport: TransportSecurity,
     pub(super) outbox: ReplyQueueSender,
-    pub(super) stalls: BlockedOperationCounter,
+    pub(super) stalls: ConnectionStallCounter,
     /// Cancelled when the node closes all its connections.
     pub(super) closing: CancellationToken,
     pub(super) caller: Arc<RedisCaller>,
@@ -103,7 +103,7 @@ impl RedisSession {
         handle: Arc<ConnectionHandle>,
         transport: TransportSecurity,
         outbox: ReplyQueueSender,
-        stalls: BlockedOperationCounter,
+        stalls: ConnectionStallCounter,
     ) -> Self {
         Self {
             client: ClientState::new(frontend.next_session_id()),
@@ -194,7 +194,7 @@ impl RedisSession {
         {
             argv = deep_copy_argv(&argv);
         }
-        self.await_earlier_commands(command, &argv).await?;
+        self.await_conflicting_commands(command, &argv).await?;
         if self.caller.aborted.is_cancelled() {
             return Err(Disconnect);
         }
@@ -326,7 +326,7 @@ impl RedisSession {
     }
 
     /// Waits for the earlier pipelined commands, if overtaking them could be observed.
-    async fn await_earlier_commands(
+    async fn await_conflicting_commands(
         &mut self,
         command: &CommandSpec,
         argv: &[Bytes],
@@ -336,14 +336,10 @@ impl RedisSession {
         }
         let database = self.client.database;
         let (key, writes) = match (command.handler, &self.transaction) {
-            (CommandHandler::Key(..), _) => {
-                (command.key_if_single_key_call(argv), command.may_write())
-            }
+            (CommandHandler::Key(..), _) => (command.sole_key(argv), command.may_write()),
             // Serialize a connection that has run slow scripts, so that it uses one thread at a time.
             _ if !self.slow_script_time.is_zero() => return self.drain_pipeline().await,
-            (CommandHandler::Script(_), _) => {
-                (command.key_if_single_key_call(argv), command.may_write())
-            }
+            (CommandHandler::Script(_), _) => (command.sole_key(argv), command.may_write()),
             (CommandHandler::Exec, Some(open)) if !open.is_multi_key && open.key.is_some() => {
                 (open.key.as_ref(), true)
             }
@@ -355,7 +351,7 @@ impl RedisSession {
                 && self
                     .frontend
                     .key_queues
-                    .is_non_collection_database(database)
+                    .is_known_unsorted_database(database)
         });
         let mut footprint = PipelinedKeyAccess {
             // Copy the key, so that an idle connection does not keep the command's buffer alive.
@@ -371,7 +367,7 @@ impl RedisSession {
                 None => self.drain_pipeline().await?,
             }
         }
-        self.in_flight = Some((footprint, self.outbox.replies_ever_queued() + 1));
+        self.in_flight = Some((footprint, self.outbox.total_replies_queued() + 1));
         Ok(())
     }
 

@@ -28,7 +28,7 @@ use crate::{
     memory::pool::{ByteLease, BytePool, SMALL_LEASE_BYTES},
     net::{
         advertised_address::ClientFacingAddress,
-        buffer_pools::{MEMORY_WAIT_TIMEOUT, reject_for_memory, reserve_with_timeout},
+        buffer_pools::{MEMORY_WAIT_TIMEOUT, counted_overload_error, reserve_with_timeout},
     },
 };
 
@@ -181,7 +181,10 @@ impl RedisFrontend {
 
     /// Counts and returns the error for a reply that does not fit into memory.
     pub(super) fn no_memory_error(&self) -> Reply {
-        error_reply(&reject_for_memory(Limit::AnswerBytes, &self.host.metrics))
+        error_reply(&counted_overload_error(
+            Limit::AnswerBytes,
+            &self.host.metrics,
+        ))
     }
 
     /// Fails if a reply that is put together from many requests has become too large.

@@ -100,7 +100,7 @@ impl Transaction {
         } else {
             argv
         };
-        let key = command.key_if_single_key_call(&argv).cloned();
+        let key = command.sole_key(&argv).cloned();
         if let WatchState::Key { key: watched, .. } = watch {
             self.key.get_or_insert_with(|| watched.clone());
         }

@@ -38,7 +38,7 @@ pub(crate) fn wrap_socket(
     // The task ends when the wrapper is dropped, and its queue is empty.
     tokio::spawn(send_when_due(due, socket.clone()));
     let delay = delay.each_way.0;
-    sites.divert_crossing_packets(socket, move |transmit| {
+    sites.intercept_cross_partition(socket, move |transmit| {
         if let Ok(permit) = queue.try_reserve() {
             permit.send(DelayedPacket {
                 due: Instant::now() + delay,

@@ -111,11 +111,11 @@ impl PartitionSimulator {
     /// Wraps the node's UDP socket so that it drops the packets that would cross a simulated network
     /// partition.
     pub(crate) fn wrap_socket(self, socket: Arc<dyn AsyncUdpSocket>) -> Arc<dyn AsyncUdpSocket> {
-        self.divert_crossing_packets(socket, |_| {})
+        self.intercept_cross_partition(socket, |_| {})
     }
 
     /// Wraps the node's UDP socket so that it gives the packets for another side to `on_crossing`.
-    pub(crate) fn divert_crossing_packets(
+    pub(crate) fn intercept_cross_partition(
         self,
         socket: Arc<dyn AsyncUdpSocket>,
         on_crossing: impl Fn(&Transmit<'_>) + Send + Sync + 'static,

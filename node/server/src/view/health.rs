@@ -142,7 +142,7 @@ pub fn ring_change_stall_reasons(ring: &RingStatus) -> Vec<String> {
 }
 
 /// Returns why a ring change has not finished: its stalls, or else the earliest unfinished step.
-pub fn ring_change_delay_reason(ring: &RingStatus) -> String {
+pub fn ring_change_wait_reason(ring: &RingStatus) -> String {
     let cause = |prefix: &str, matches: fn(&TransferRow) -> bool| {
         matching_node_names(ring, matches).map(|names| format!("{prefix} {names}"))
     };
@@ -170,7 +170,7 @@ mod tests {
                 ..TransferRow::default()
             });
             change(&mut rows);
-            ring_change_delay_reason(&RingStatus {
+            ring_change_wait_reason(&RingStatus {
                 state: Phase::Moving,
                 transfers: rows.to_vec(),
                 ..RingStatus::default()

@@ -36,7 +36,7 @@ use quorate_wire::{ErrorCode, Mode};
 use tokio::{sync::mpsc, task::spawn_blocking};
 
 use self::{
-    encryption::{BackupKeys, RecipientArgs},
+    encryption::{EncryptionKeys, RecipientArgs},
     folder::BackupFolder,
     manifest::{BaseBackupRef, BucketBackup, Manifest, ResumePoint},
     read::{BackupChain, BackupCorruption, BackupReadArgs, RecordReadResult},
@@ -138,7 +138,7 @@ impl BackupArgs {
             return self.run_verify_or_show(out);
         };
         let began = Instant::now();
-        let keys = Arc::new(BackupKeys::from_args(
+        let keys = Arc::new(EncryptionKeys::from_args(
             &self.recipients,
             &self.chain.identity,
         )?);
@@ -163,7 +163,7 @@ impl BackupArgs {
         let base_chain = BackupChain::open_base_backups(&folder, &manifest, &bases)?;
         if let Some(base_chain) = &base_chain {
             for (folder, manifest) in &base_chain.layers {
-                read::check_usable_as_base(
+                read::check_backup_files_intact(
                     folder,
                     manifest,
                     "make a full backup, without --since",
@@ -177,7 +177,7 @@ impl BackupArgs {
                 }
             }
         }
-        read::check_usable_as_base(
+        read::check_backup_files_intact(
             &folder,
             &manifest,
             "start the backup again in a new directory",
@@ -434,7 +434,7 @@ impl BucketBackupTask {
             .iter()
             .find_map(|chain| chain.backups_of_bucket(&name).next());
         if base.is_some_and(|(_, base, _)| {
-            base.key_order_settings(&name) != manifest.key_order_settings(&name)
+            base.ring_seed_and_sorted(&name) != manifest.ring_seed_and_sorted(&name)
         }) {
             self.base_chain = Arc::new(None);
         }
@@ -450,7 +450,7 @@ impl BucketBackupTask {
         let mut source = BucketScan::new(client, &settings, seed, r, retry_for, cursor, tally)?
             .with_throttling();
         if let Some(chain) = &*base_chain {
-            source = source.skip_unchanged(Box::new(chain.value_digest_lookup(&name)));
+            source = source.skip_unchanged(Box::new(chain.value_summary_lookup(&name)));
             if let Some((changed, _)) = changed {
                 let listing = changed_keys::merge_with_base_keys(
                     chain,
@@ -458,7 +458,7 @@ impl BucketBackupTask {
                     bucket_id(&settings)?,
                     changed,
                 );
-                source = source.with_known_keys(Box::new(listing));
+                source = source.with_prelisted_keys(Box::new(listing));
             }
         }
         let reading = async move {

@@ -48,9 +48,9 @@ use self::{
 };
 use super::{
     batcher::CONCURRENT_KEYS_MAX,
-    progress::{ProgressDisplayTask, wait_for_full_disk_stall},
+    progress::{ProgressDisplayTask, detect_full_disk_stall},
     progress_counters::ProgressCounters,
-    record::{RestoreStartTime, check_bucket_not_dropped},
+    record::{ClusterTimeAtStart, check_bucket_not_dropped},
     restore_marker::UnfinishedRestoreMarker,
 };
 use crate::cli::{
@@ -372,7 +372,8 @@ impl ImportRun<'_> {
         };
         file.check_integrity().await?;
         let start =
-            RestoreStartTime::fetch_start_time(self.client, Instant::now(), self.retry_for).await?;
+            ClusterTimeAtStart::fetch_from_cluster(self.client, Instant::now(), self.retry_for)
+                .await?;
         let database = self.args.db.unwrap_or(0);
         let (lines, skipped) = file
             .clone()
@@ -404,7 +405,7 @@ impl ImportRun<'_> {
         let tally = &self.tally;
         let unit = self.progress_unit(source);
         // Remove any interrupted restore's checkpoint, because the bucket will now contain other data too.
-        UnfinishedRestoreMarker::create_or_clear(client, &self.bucket, None).await;
+        UnfinishedRestoreMarker::write_or_delete_marker(client, &self.bucket, None).await;
         let (counts, lines_read) = (tally.clone(), self.lines_read.clone());
         let progress = ProgressDisplayTask::start_display(tally.clone(), unit, move || {
             // The reader is thousands of lines ahead, so scale its position by the share of finished lines.
@@ -427,7 +428,7 @@ impl ImportRun<'_> {
             self.retry_for,
             tally.clone(),
         ));
-        let stuck = wait_for_full_disk_stall(client, tally, RESUME_ADVICE);
+        let stuck = detect_full_disk_stall(client, tally, RESUME_ADVICE);
         let ended = tokio::select! {
             biased;
             ended = dispatch::write_all_lines(self, &worker, lines) => ended,

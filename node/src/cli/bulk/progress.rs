@@ -19,7 +19,7 @@ use crate::cli::{failure::Failure, terminal::output::print_note};
 
 const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
 /// After this time without progress, the progress display also shows the last error.
-const SHOW_ERROR_AFTER: Duration = Duration::from_secs(5);
+const SHOW_LAST_ERROR_AFTER: Duration = Duration::from_secs(5);
 /// After this time without progress, a full disk ends the command.
 const FULL_DISK_TIMEOUT: Duration = Duration::from_mins(1);
 /// The interval between progress lines if stderr is not a terminal.
@@ -71,7 +71,7 @@ async fn run_display_loop(
         }
         let last_error = tally
             .last_error()
-            .filter(|_| advanced_at.elapsed() >= SHOW_ERROR_AFTER);
+            .filter(|_| advanced_at.elapsed() >= SHOW_LAST_ERROR_AFTER);
         let text = progress_text(done, unit, began.elapsed(), last_error.as_deref());
         if !bar.is_hidden() {
             if let Some((position, length)) = completion() {
@@ -100,7 +100,7 @@ fn progress_text(done: u64, unit: &str, took: Duration, last_error: Option<&str>
 
 /// Returns an error once requests have failed for a minute without progress and a node reports a full disk,
 /// because further retries are pointless. `resume` is the advice on how to finish the command later.
-pub(crate) async fn wait_for_full_disk_stall(
+pub(crate) async fn detect_full_disk_stall(
     client: &Client,
     tally: &ProgressCounters,
     resume: &str,

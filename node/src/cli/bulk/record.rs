@@ -9,7 +9,7 @@ pub(crate) use self::{
     json_line::{BulkRecord, BulkSibling, RECORD_LINE_BYTES_MAX, decode_key},
     scan::{BucketScan, ValuePage, ValueSummary, bucket_id, check_bucket_not_dropped},
     writer::{
-        RecordWriteOutcome, RecordWriter, RestoreStartTime, WritePurpose, build_restore_request,
+        ClusterTimeAtStart, RecordWriteOutcome, RecordWriter, WritePurpose, build_restore_request,
         counter::CounterExpiry, parse_counter,
     },
 };

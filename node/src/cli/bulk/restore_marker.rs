@@ -27,7 +27,7 @@ pub(super) struct UnfinishedRestoreMarker {
 
 impl UnfinishedRestoreMarker {
     /// Marks the bucket as partly restored from `input`. `None` removes the marker file.
-    pub(super) async fn create_or_clear(
+    pub(super) async fn write_or_delete_marker(
         client: &Client,
         bucket: &BucketInfo,
         input: Option<&str>,

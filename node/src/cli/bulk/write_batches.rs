@@ -17,7 +17,7 @@ pub(super) const CHUNK_BYTES: usize = 16 << 20;
 const BATCH_BYTES: usize = 256 << 10;
 /// Batching stops for the current chunk after this many consecutive batches wrote nothing, as happens in a
 /// repeated import.
-const NOOP_BATCHES_MAX: usize = 16;
+const SKIPPED_BATCHES_MAX: usize = 16;
 
 /// The outcome of the write batches for one item.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -72,7 +72,7 @@ impl BatchWriter<'_> {
         let mut noop_batches = 0;
         loop {
             while running.len() < self.keys_max / BATCH_WRITES_MAX
-                && noop_batches < NOOP_BATCHES_MAX
+                && noop_batches < SKIPPED_BATCHES_MAX
                 && let Some(batch) = batches.next()
             {
                 let (puts, sent): (Vec<_>, Vec<_>) = batch
@@ -91,7 +91,7 @@ impl BatchWriter<'_> {
             };
             noop_batches += 1;
             let outcomes = reply.unwrap_or_else(|error| {
-                noop_batches = NOOP_BATCHES_MAX;
+                noop_batches = SKIPPED_BATCHES_MAX;
                 let outcome = if error.code() == ErrorCode::UnknownOutcome {
                     BatchWriteOutcome::Unknown
                 } else {

@@ -130,7 +130,7 @@ fn read_certificate_id(file: &Path) -> Result<CredentialId, Failure> {
 /// Returns a warning if `name` may not be a user. Rejects a credential id, unless `is_confirmed`.
 ///
 /// An unknown name is not an error, because the cluster has no list of issued credentials.
-async fn warn_if_unknown_user(
+async fn unknown_user_warning(
     client: &Client,
     name: &str,
     is_confirmed: bool,
@@ -171,7 +171,7 @@ async fn warn_if_unknown_user(
 }
 
 /// Returns a warning if the id is neither in use nor revoked. The cluster has no list of issued credentials.
-async fn warn_if_unknown_credential(client: &Client, id: CredentialId) -> Option<String> {
+async fn unknown_credential_warning(client: &Client, id: CredentialId) -> Option<String> {
     let is_known = matches!(
         timeout(LOOKUP_TIMEOUT, client.admin().access()).await,
         Ok(Ok(access)) if access.rules.revoked_credentials.contains(&id)
@@ -186,7 +186,7 @@ async fn warn_if_unknown_credential(client: &Client, id: CredentialId) -> Option
 }
 
 /// Returns a warning if the cluster has no revocation of `subject` to undo.
-async fn warn_if_not_revoked(client: &Client, subject: &Subject) -> Option<String> {
+async fn not_revoked_warning(client: &Client, subject: &Subject) -> Option<String> {
     let access = timeout(LOOKUP_TIMEOUT, client.admin().access()).await;
     let rules = access.ok()?.ok()?.rules;
     let is_revoked = match subject {
@@ -244,13 +244,13 @@ impl AccessCommand {
             even_own,
         } = &change
         {
-            Box::pin(warn_if_unknown_user(client, name, *even_own)).await?
+            Box::pin(unknown_user_warning(client, name, *even_own)).await?
         } else if let Self::Revoke { subject, .. } = self
             && let Some(id) = subject.id
         {
-            Box::pin(warn_if_unknown_credential(client, id)).await
+            Box::pin(unknown_credential_warning(client, id)).await
         } else if let AccessChange::Reinstate(subject) = &change {
-            Box::pin(warn_if_not_revoked(client, subject)).await
+            Box::pin(not_revoked_warning(client, subject)).await
         } else {
             None
         };

@@ -191,7 +191,7 @@ fn bucket_summary_line(bucket: &BucketInfo) -> String {
 }
 
 /// Formats a bucket, with an extra line for each generation that is being bulk loaded or retained.
-fn bucket_and_generation_lines(bucket: &BucketInfo) -> Vec<String> {
+fn bucket_detail_lines(bucket: &BucketInfo) -> Vec<String> {
     let mut lines = vec![bucket_summary_line(bucket)];
     if let Some(bulk_load) = bucket.open_load() {
         lines.push(format!(
@@ -354,10 +354,7 @@ impl BucketCommand {
             Self::List => {
                 let buckets = &client.admin().buckets().await?;
                 return out.print(BucketsView { buckets }, || {
-                    buckets
-                        .iter()
-                        .flat_map(bucket_and_generation_lines)
-                        .collect()
+                    buckets.iter().flat_map(bucket_detail_lines).collect()
                 });
             }
             Self::Rollback { name } => {
@@ -409,8 +406,6 @@ impl BucketCommand {
                 });
             }
         };
-        out.print(BucketView::new(&info), || {
-            bucket_and_generation_lines(&info)
-        })
+        out.print(BucketView::new(&info), || bucket_detail_lines(&info))
     }
 }

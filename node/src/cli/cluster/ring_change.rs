@@ -10,7 +10,7 @@ use std::{
 use quorate_client::{Client, raw};
 use quorate_ring::SiteCounts;
 use quorate_server::view::{
-    health::{is_ring_change_complete, ring_change_delay_reason, ring_change_stall_reasons},
+    health::{is_ring_change_complete, ring_change_stall_reasons, ring_change_wait_reason},
     ring::{PlanView, TransfersView, ppm_to_fraction},
     text_formats::{format_progress, format_size},
 };
@@ -374,7 +374,7 @@ pub(crate) async fn wait_until_stable(
                 vec![ring_state_line(&status)]
             });
         }
-        let delay = ring_change_delay_reason(&status);
+        let delay = ring_change_wait_reason(&status);
         if tokio::time::Instant::now() >= until {
             let epoch = status.epoch;
             let state = &status.state;

@@ -9,7 +9,7 @@ use quorate_ring::Phase;
 use quorate_server::view::{
     self,
     cluster::{SiteView, StatusView, nodes_blocking_tombstone_gc},
-    health::{node_health_conditions, ring_change_delay_reason, ring_change_stall_reasons},
+    health::{node_health_conditions, ring_change_stall_reasons, ring_change_wait_reason},
     text_formats::{format_duration, format_progress, format_size},
 };
 use quorate_wire::{
@@ -52,7 +52,7 @@ impl StatusArgs {
                 && let Ok(ring) = client.admin().transfers().await
                 && ring.state != Phase::Stable
             {
-                let delay = ring_change_delay_reason(&ring);
+                let delay = ring_change_wait_reason(&ring);
                 // Avoid printing a stalled transfer twice: both its node and the ring report it.
                 for stall in ring_change_stall_reasons(&ring) {
                     let repeated = format!("! {stall}");
@@ -219,7 +219,9 @@ fn status_lines(status: &ClusterStatus, lists_all: bool) -> Vec<String> {
         let more = failures.split_off(FAILURES_SHOWN).len();
         failures.push(format!("{more} more connections between nodes are failing"));
     }
-    let warnings = warnings.chain(failures).chain(majority_lost_warning(nodes));
+    let warnings = warnings
+        .chain(failures)
+        .chain(majority_rebuilding_warning(nodes));
     let warnings = warnings.chain(mixed_ca_warning(nodes));
     let warnings = warnings.chain(finalize_upgrade::unfinished_upgrade_warning(status));
     let warnings = warnings.chain(
@@ -277,7 +279,7 @@ fn connection_warnings(nodes: &[NodeStatus]) -> Vec<String> {
 
 /// Returns a warning if most members have lost their data. Their rebuild needs the agreement of a
 /// majority, which then does not exist.
-fn majority_lost_warning(nodes: &[NodeStatus]) -> Option<String> {
+fn majority_rebuilding_warning(nodes: &[NodeStatus]) -> Option<String> {
     let rebuilding = nodes.iter().filter(|node| node.rebuilding).count();
     (2 * rebuilding > nodes.len()).then(|| {
         "most members have lost their data, so they cannot rebuild automatically. Stop them, \

@@ -349,7 +349,7 @@ impl DevDirectory {
             &self.dir.join("client"),
             None,
         )?;
-        self.write_node_lists()
+        self.write_profiles_and_sites()
     }
 
     /// Creates the certificate and configuration of one node. `before` and `after` are added to the
@@ -381,7 +381,7 @@ impl DevDirectory {
 
     /// Writes the files that list the nodes, including a client profile per site if there are several.
     /// `client.toml` lists the first site's nodes but sets no `site`, so that `--node` can reach any node.
-    fn write_node_lists(&self) -> Result<(), Failure> {
+    fn write_profiles_and_sites(&self) -> Result<(), Failure> {
         let nodes = DevNode::read_all_nodes(&self.dir)?;
         let sites = group_by_site(&nodes);
         let profile =
@@ -455,7 +455,7 @@ impl DevDirectory {
             first.redis_multi
         );
         self.create_node_files(count + 1, ports, &zone, &join, "")?;
-        self.write_node_lists()?;
+        self.write_profiles_and_sites()?;
         DevNode::from_config(&self.dir, count + 1)
     }
 
@@ -464,7 +464,7 @@ impl DevDirectory {
         fs::remove_dir_all(node.directory())?;
         // Remove the site's profile. It is recreated below if the site still has nodes.
         let _ = fs::remove_file(self.dir.join(Self::site_profile_file_name(&node.site)));
-        self.write_node_lists()
+        self.write_profiles_and_sites()
     }
 }
 

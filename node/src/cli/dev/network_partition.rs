@@ -29,7 +29,7 @@ pub(super) struct DevNetwork {
 impl DevNetwork {
     /// Reads the current simulated network partition. A node that was added since belongs to the
     /// side with the most nodes of its site, or else to the largest.
-    pub(super) fn read_partition_file(dir: &Path) -> Result<Self, Failure> {
+    pub(super) fn read_network_state(dir: &Path) -> Result<Self, Failure> {
         let mut network = Self::fully_connected(dir)?;
         let PartitionSides(mut sides) = PartitionSides::read(&network.file)?;
         let all = network.sides.concat();
@@ -74,7 +74,7 @@ impl DevNetwork {
 
     /// Returns the current network with one more simulated partition, between these nodes and all others.
     pub(super) fn isolate_nodes(dir: &Path, numbers: &[u16]) -> Result<Self, Failure> {
-        let mut network = Self::read_partition_file(dir)?;
+        let mut network = Self::read_network_state(dir)?;
         if let Some(node) = network.nodes.iter().find(|node| !node.can_be_cut) {
             return Err(Failure::usage(format!(
                 "nothing was cut, because {} is not configured for simulated network partitions: \
@@ -122,7 +122,7 @@ impl DevNetwork {
 
     /// Writes the file that describes the simulated network partition, and waits until every node's
     /// cached copy of the old file has expired.
-    pub(super) async fn save_and_wait_for_nodes(&self) -> Result<(), Failure> {
+    pub(super) async fn save_and_await_reload(&self) -> Result<(), Failure> {
         let text = PartitionSides(self.sides.clone()).to_string();
         replace_file(&self.file, text.as_bytes(), 0o644)?;
         tokio::time::sleep(FILE_CACHE_TTL).await;

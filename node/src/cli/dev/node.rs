@@ -314,7 +314,7 @@ impl DevNode {
         probe().unwrap_or(false)
     }
 
-    pub(super) async fn run_process_action(&self, action: &str) -> Result<(), Failure> {
+    pub(super) async fn control_process(&self, action: &str) -> Result<(), Failure> {
         let running = || {
             let gone = || Failure::usage(format!("{} is not running", self.name));
             self.pid().ok_or_else(gone)

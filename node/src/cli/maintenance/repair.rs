@@ -85,7 +85,7 @@ fn unresponsive_node_lines(reply: &RepairReport) -> impl Iterator<Item = String>
 }
 
 /// Describes the replica pairs that have not been compared yet, and the unresponsive nodes.
-fn not_converged_reasons(reply: &RepairReport) -> Vec<String> {
+fn unfinished_repair_reasons(reply: &RepairReport) -> Vec<String> {
     let unfinished = reply.pairs.iter().filter(|pair| !pair.done).map(|pair| {
         let PairStatus {
             node,
@@ -101,7 +101,7 @@ fn not_converged_reasons(reply: &RepairReport) -> Vec<String> {
 
 /// Clears `done` on the replica pairs that last agreed more than `age` ago, and returns whether any changed.
 /// This is needed because a node that missed the repair request, or has restarted, also reports `done`.
-fn discard_earlier_comparisons(reply: &mut RepairReport, age: Duration) -> bool {
+fn reset_outdated_comparisons(reply: &mut RepairReport, age: Duration) -> bool {
     let mut found = false;
     for pair in &mut reply.pairs {
         if pair
@@ -141,8 +141,8 @@ impl RepairArgs {
             });
         }
         loop {
-            let must_ask_again = discard_earlier_comparisons(&mut reply, began.elapsed());
-            let pending = not_converged_reasons(&reply);
+            let must_ask_again = reset_outdated_comparisons(&mut reply, began.elapsed());
+            let pending = unfinished_repair_reasons(&reply);
             if pending.is_empty() {
                 return out.print(SyncView::new(&reply), || replica_sync_table(&reply));
             }
@@ -228,9 +228,9 @@ mod tests {
                 pairs: vec![pair],
                 ..RepairReport::default()
             };
-            let asks_again = discard_earlier_comparisons(&mut reply, Duration::from_secs(1));
+            let asks_again = reset_outdated_comparisons(&mut reply, Duration::from_secs(1));
             assert_eq!(
-                (not_converged_reasons(&reply).is_empty(), asks_again),
+                (unfinished_repair_reasons(&reply).is_empty(), asks_again),
                 (counts, !counts)
             );
         }

@@ -388,9 +388,7 @@ impl SalvageArgs {
             counts.discarded += self.discard_records(client, to_discard).await?;
         }
         let report = pages.finish_reading().await?;
-        let is_complete = report
-            .as_ref()
-            .is_none_or(SalvageReport::is_everything_salvaged);
+        let is_complete = report.as_ref().is_none_or(SalvageReport::is_fully_salvaged);
         if self.restore && key.is_some() && !has_match && is_complete {
             let node = &self.node;
             let message = format!(

@@ -86,7 +86,7 @@ impl ScrubArgs {
         let until = Instant::now() + timeout.unwrap_or(DEFAULT_TIMEOUT);
         let mut rows = fetch_scrub_statuses(client, true).await?;
         let mut awaited = BTreeMap::new();
-        record_awaited_scrubs(&mut awaited, &rows);
+        record_scrub_request_ids(&mut awaited, &rows);
         if !self.wait {
             out.print(scrubs_json(&rows, &awaited), || {
                 let names: Vec<&str> = awaited.keys().map(|node| &node[..]).collect();
@@ -144,7 +144,7 @@ impl ScrubArgs {
             let again = rows.iter().any(lost);
             rows = fetch_scrub_statuses(client, again).await?;
             if again {
-                record_awaited_scrubs(&mut awaited, &rows);
+                record_scrub_request_ids(&mut awaited, &rows);
             }
         }
     }
@@ -171,7 +171,7 @@ fn node_condition_messages(
 }
 
 /// Records for each node the sequence number of the scrub that the node must finish.
-fn record_awaited_scrubs(awaited: &mut BTreeMap<String, u64>, rows: &[ScrubStatus]) {
+fn record_scrub_request_ids(awaited: &mut BTreeMap<String, u64>, rows: &[ScrubStatus]) {
     for row in rows.iter().filter(|row| !row.silent) {
         let known = awaited.get(&row.node).copied();
         // Keep waiting for the earlier scrub request, unless the node has restarted and reset its
@@ -221,13 +221,13 @@ mod tests {
     #[test]
     fn scrub_wait_tracks_new_request_after_node_restart() {
         let mut awaited = BTreeMap::new();
-        record_awaited_scrubs(&mut awaited, &[row("n1", 5, 3), row("n2", 2, 1)]);
+        record_scrub_request_ids(&mut awaited, &[row("n1", 5, 3), row("n2", 2, 1)]);
         assert_eq!(
             unfinished_nodes(&[row("n1", 5, 5), row("n2", 2, 1)], &awaited),
             ["n2"]
         );
         // n2 has restarted, so the scrub was requested again from both nodes.
-        record_awaited_scrubs(&mut awaited, &[row("n1", 6, 5), row("n2", 1, 0)]);
+        record_scrub_request_ids(&mut awaited, &[row("n1", 6, 5), row("n2", 1, 0)]);
         assert_eq!(
             unfinished_nodes(&[row("n1", 6, 5), row("n2", 1, 0)], &awaited),
             ["n2"]

@@ -29,7 +29,7 @@ use crate::cli::{
 
 /// Row limits for the table of busiest keys and for the other tables, to fit one screen. JSON has more rows.
 const BUSIEST_KEY_ROWS_MAX: usize = 10;
-const OTHER_TABLE_ROWS_MAX: usize = 5;
+const TOP_TABLE_ROWS_MAX: usize = 5;
 /// The maximum number of characters of a key or a name in a table.
 const CELL_CHARS_MAX: usize = 60;
 /// Printed after the error messages, because their "nothing was applied" refers to only one attempt.
@@ -94,7 +94,7 @@ fn unresponsive_nodes_line(nodes: &[String]) -> Option<String> {
 fn format_top_report(report: &TopReport) -> Vec<String> {
     let rate = |per_minute| format!("{:.1}", per_minute_to_per_second(per_minute));
     let names = |heading, entries: &[BusyName]| {
-        let rows = entries.iter().take(OTHER_TABLE_ROWS_MAX);
+        let rows = entries.iter().take(TOP_TABLE_ROWS_MAX);
         let rows = rows.map(|entry| [rate(entry.per_minute), escape_and_shorten_name(&entry.name)]);
         table([Right("PER SECOND"), Left(heading)], rows)
     };
@@ -118,7 +118,7 @@ fn format_top_report(report: &TopReport) -> Vec<String> {
         parts.push(names("USER", &report.users));
     }
     if !report.largest.is_empty() {
-        let rows = report.largest.iter().take(OTHER_TABLE_ROWS_MAX);
+        let rows = report.largest.iter().take(TOP_TABLE_ROWS_MAX);
         let rows = rows.map(|entry| {
             [
                 format_size(entry.bytes),
@@ -170,7 +170,7 @@ fn format_slow_requests(report: &SlowReport) -> Vec<String> {
     } else {
         table(columns, report.requests.iter().map(row))
     };
-    lines.extend(wait_causes_line(&report.requests));
+    lines.extend(longest_waits_line(&report.requests));
     lines.extend(latest_error_message_lines(&report.requests));
     lines.extend(unresponsive_nodes_line(&report.silent));
     lines
@@ -196,7 +196,7 @@ fn latest_error_message_lines(requests: &[SlowRequest]) -> Vec<String> {
 
 /// Summarises the total request time by the replica or disk that was waited for. Counts a forwarded write
 /// only once, and omits causes with less than a tenth of the largest total.
-fn wait_causes_line(requests: &[SlowRequest]) -> Option<String> {
+fn longest_waits_line(requests: &[SlowRequest]) -> Option<String> {
     let mut totals = BTreeMap::<&str, Duration>::new();
     for request in requests {
         let is_counted_by_coordinator = |cause: &String| {
@@ -254,7 +254,7 @@ mod tests {
             slow_request("n4", "n1", 12),
         ];
         assert_eq!(
-            wait_causes_line(&requests).unwrap(),
+            longest_waits_line(&requests).unwrap(),
             "waited longest for n3 (2.00 s)"
         );
     }

@@ -91,7 +91,7 @@ impl RotateCommand {
                 ", and then run `quorate tls rotate sign`"
             }
             Self::Sign(_) => {
-                holders.reissue_with_new_ca(&authority)?;
+                holders.switch_to_new_ca_key(&authority)?;
                 ", and then run `quorate tls rotate retire`. That step locks out every node and \
                  client that does not have a certificate from the new CA"
             }
@@ -137,7 +137,7 @@ impl RotationArgs {
         )?)
     }
 
-    fn reissue_with_new_ca(&self, authority: &CertificateAuthority) -> Result<(), Failure> {
+    fn switch_to_new_ca_key(&self, authority: &CertificateAuthority) -> Result<(), Failure> {
         if authority.other_anchor.is_none() {
             self.check_signed_by_current_ca(authority)?;
             return Err(missing_step_error("there is no new CA", "trust"));

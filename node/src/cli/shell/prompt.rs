@@ -35,7 +35,7 @@ pub(crate) struct PromptLineReader {
 }
 
 impl PromptLineReader {
-    pub(crate) fn start_reading_stdin(
+    pub(crate) fn spawn_stdin_reader(
         text: &'static str,
         interrupt: CtrlCAction,
         completer: LineCompleter,

@@ -43,7 +43,7 @@ const PLACEHOLDER_LOST_RANGE: Gap = Gap {
 
 /// Returns the writes that invalidate an older row, which a corrupt block may have overwritten or deleted.
 /// `view` supplies the chunks of a record.
-pub(crate) fn writes_invalidating_stale_row(
+pub(crate) fn stale_row_cleanup_writes(
     view: &dyn EngineReadView,
     full_key: &[u8],
     value: &Bytes,
@@ -86,13 +86,13 @@ fn quarantine_record(view: &dyn EngineReadView, key: &Bytes, head: &Bytes) -> Op
 }
 
 /// Returns the writes that record the loss of these key ranges, to be applied after
-/// [`writes_invalidating_stale_row`]'s. `corrupt` reads the store with its corrupt blocks, and `surviving`
+/// [`stale_row_cleanup_writes`]'s. `corrupt` reads the store with its corrupt blocks, and `surviving`
 /// returns only the rows that remain.
 ///
 /// # Errors
 ///
 /// If the node's metadata is affected, and the writer has no copy of it.
-pub(crate) fn writes_recording_loss(
+pub(crate) fn data_loss_marker_writes(
     writer: &Writer,
     corrupt: &dyn EngineReadView,
     surviving: &dyn EngineReadView,
@@ -116,7 +116,7 @@ pub(crate) fn writes_recording_loss(
                     &range,
                     buckets.as_deref(),
                 )),
-                Table::Meta => batch.extend(restore_node_metadata(writer, corrupt, &range)?),
+                Table::Meta => batch.extend(meta_table_restore_writes(writer, corrupt, &range)?),
                 Table::Hints => {}
                 Table::Trees => batch.push(Write::Delete {
                     table,
@@ -130,7 +130,7 @@ pub(crate) fn writes_recording_loss(
     }
     let gaps = gaps
         .into_iter()
-        .flat_map(|gap| gap.cover_with_distinct_gaps(&writer.earlier_gaps));
+        .flat_map(|gap| gap.widen_until_unique(&writer.earlier_gaps));
     batch.extend(gaps.map(Gap::put_marker));
     Ok(batch)
 }
@@ -141,7 +141,7 @@ fn lost_ranges_for_chunks(
     lost: &KeyRange,
     buckets: Option<&[BucketId]>,
 ) -> Vec<Gap> {
-    let tokens = key_layout::token_range_of_key_range(lost, &[Table::Chunks as u8]);
+    let tokens = key_layout::u64_range_after_prefix(lost, &[Table::Chunks as u8]);
     let Some(buckets) = buckets else {
         return vec![tokens];
     };
@@ -171,7 +171,7 @@ fn lost_ranges_for_chunks(
 }
 
 /// Returns the writes that restore the rows of the `Meta` table in the range `lost`.
-fn restore_node_metadata(
+fn meta_table_restore_writes(
     writer: &Writer,
     corrupt: &dyn EngineReadView,
     lost: &KeyRange,

@@ -94,7 +94,7 @@ impl BucketsWithRecords {
     }
 
     /// Returns all buckets, the densest first. `None` until the list is complete.
-    pub(crate) fn buckets_by_density(&self) -> Option<Vec<BucketId>> {
+    pub(crate) fn buckets_densest_first(&self) -> Option<Vec<BucketId>> {
         let mut buckets: Vec<_> = self.last_put.keys().copied().collect();
         buckets.sort_by_key(|bucket| {
             self.density
@@ -212,9 +212,9 @@ mod tests {
             value: Bytes::new(),
         }]);
         buckets.remove_bucket_if_still_empty(bucket, buckets.commit_count());
-        assert_eq!(buckets.buckets_by_density(), Some(vec![bucket]));
+        assert_eq!(buckets.buckets_densest_first(), Some(vec![bucket]));
         buckets.add_buckets_of_commit(&[]);
         buckets.remove_bucket_if_still_empty(bucket, buckets.commit_count());
-        assert_eq!(buckets.buckets_by_density(), Some(Vec::new()));
+        assert_eq!(buckets.buckets_densest_first(), Some(Vec::new()));
     }
 }

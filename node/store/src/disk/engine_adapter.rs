@@ -46,7 +46,7 @@ pub(crate) trait EngineAdapter: Any + Send + Sync {
 
     fn statistics(&self) -> Statistics;
 
-    fn maintenance_queue(&self) -> &SharedMaintenanceState;
+    fn maintenance_state(&self) -> &SharedMaintenanceState;
 
     /// Ends the engine's background work. No write follows.
     fn close(&self);

@@ -84,7 +84,7 @@ pub(crate) fn clamp_range_to_prefix(range: &KeyRange, prefix: &[u8]) -> Option<K
 }
 
 /// Returns the range of the 64-bit numbers that follow `prefix` in `range`. Its bounds may be partial keys.
-pub(crate) fn token_range_of_key_range(range: &KeyRange, prefix: &[u8]) -> Gap {
+pub(crate) fn u64_range_after_prefix(range: &KeyRange, prefix: &[u8]) -> Gap {
     let token = |key: &[u8]| key.strip_prefix(prefix).map(token_of_store_key);
     Gap::new(
         token(&range.start).unwrap_or(0),
@@ -96,13 +96,13 @@ pub(crate) fn token_range_of_key_range(range: &KeyRange, prefix: &[u8]) -> Gap {
 pub(crate) fn lost_record_token_ranges(lost: &KeyRange, buckets: Option<&[BucketId]>) -> Vec<Gap> {
     let gap_in = |bucket: BucketId| {
         let prefix = engine_key_in_bucket(Table::Objects, bucket, &[]);
-        let tokens = token_range_of_key_range(&clamp_range_to_prefix(lost, &prefix)?, &prefix);
+        let tokens = u64_range_after_prefix(&clamp_range_to_prefix(lost, &prefix)?, &prefix);
         Some(Gap {
             bucket: Some(bucket),
             ..tokens
         })
     };
-    let ids = token_range_of_key_range(lost, &[Table::Objects as u8]);
+    let ids = u64_range_after_prefix(lost, &[Table::Objects as u8]);
     match buckets {
         _ if ids.first == ids.last => Vec::from_iter(gap_in(BucketId(ids.first))),
         Some(buckets) => buckets.iter().copied().filter_map(gap_in).collect(),

@@ -9,7 +9,7 @@ use std::{
 use super::{engine_adapter::EngineAdapter, writer::SharedWriter};
 use crate::{data_directory::OpenError, engine::JournalTrimReport};
 
-/// Serves an engine's [queue](EngineAdapter::maintenance_queue) and reclaims space, until the queue says to
+/// Serves an engine's [queue](EngineAdapter::maintenance_state) and reclaims space, until the queue says to
 /// stop.
 pub(crate) type MaintenanceFn = Box<dyn FnOnce(&SharedWriter) + Send>;
 
@@ -66,7 +66,7 @@ impl MaintenanceThread {
 impl Drop for MaintenanceThread {
     fn drop(&mut self) {
         self.adapter
-            .maintenance_queue()
+            .maintenance_state()
             .update_and_notify(|state| state.stop = true);
         // Hold the writer's lock, so that the engine does not close in the middle of a repair.
         let writer = self.writer.lock();

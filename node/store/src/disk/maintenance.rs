@@ -119,12 +119,12 @@ pub(crate) struct MaintenanceState {
     /// Compaction requests are numbered; this is the number of the latest one.
     pub(crate) requested_compaction: u64,
     pub(crate) compaction: CompactionProgress,
-    pub(crate) reclaim_policy: ReclaimPauseLimits,
+    pub(crate) reclaim_policy: SpaceReclaimPolicy,
 }
 
 /// The limits on pausing the store to reclaim space. A nearly full disk overrides them.
 #[derive(Debug, Default)]
-pub(crate) struct ReclaimPauseLimits {
+pub(crate) struct SpaceReclaimPolicy {
     pub(crate) only_on_request: bool,
     pub(crate) defers_reopen: bool,
 }
@@ -169,7 +169,7 @@ impl SharedMaintenanceState {
     }
 
     /// Fails if the engine is closing or has failed, in which case a repair must stop.
-    pub(crate) fn check_not_closing_or_failed(&self) -> Result<(), RepairError> {
+    pub(crate) fn check_store_running(&self) -> Result<(), RepairError> {
         if self.lock_state().stop {
             return Err(RepairError::Io("the store is closing".to_owned()));
         }
@@ -203,10 +203,7 @@ impl SharedMaintenanceState {
             .unwrap_or_else(PoisonError::into_inner)
             .failed_repair
             .clone();
-        failed.map_or_else(
-            || self.check_not_closing_or_failed(),
-            |(error, _)| Err(error),
-        )
+        failed.map_or_else(|| self.check_store_running(), |(error, _)| Err(error))
     }
 
     /// Runs `repair`, which returns whether it has found a corrupt file, if that is due. An unrepairable
@@ -230,10 +227,7 @@ impl SharedMaintenanceState {
             .noop_repair_at
             .is_some_and(|since| began < since + NOOP_REPAIR_WINDOW);
         drop(state);
-        let error = match self
-            .check_not_closing_or_failed()
-            .and_then(|()| repair(&request))
-        {
+        let error = match self.check_store_running().and_then(|()| repair(&request)) {
             Ok(false) if was_noop && !was_failing => RepairError::NothingFound,
             Ok(has_found) => {
                 return self.update_and_notify(|state| {

@@ -65,7 +65,7 @@ impl DiskReader {
         }
     }
 
-    pub(super) const fn with_repair_wait_enabled(mut self) -> Self {
+    pub(super) const fn waiting_for_repairs(mut self) -> Self {
         self.waits_for_repair = true;
         self
     }
@@ -152,7 +152,7 @@ impl DiskReader {
     ) -> Result<StoreScanPage, UnreadableError> {
         let commits = self.lock_known_buckets().commit_count();
         let page = self.read_range(table, bounds, |view, entries| {
-            engine::fill_page_with_whole_values(bounds, entries, |entry| {
+            engine::fill_key_value_page(bounds, entries, |entry| {
                 read_entry_with_chunks(view, table, entry)
             })
         })?;
@@ -174,7 +174,7 @@ impl DiskReader {
             let merge = self.merge_bucket_scans(bounds)?;
             let mut page =
                 self.read_with_repair(&engine_key(Table::Chunks, &bounds.start), |view| {
-                    engine::fill_page_with_whole_values(
+                    engine::fill_key_value_page(
                         bounds,
                         merge.entries.iter().cloned().map(Ok),
                         |entry| read_entry_with_chunks(view, table, entry),
@@ -229,7 +229,7 @@ impl DiskReader {
 
     /// Returns the buckets that may have records. The first call finds them, with one seek for each.
     pub(super) fn list_buckets(&self) -> Result<Vec<BucketId>, UnreadableError> {
-        if let Some(buckets) = self.lock_known_buckets().buckets_by_density() {
+        if let Some(buckets) = self.lock_known_buckets().buckets_densest_first() {
             return Ok(buckets);
         }
         let mut found = Vec::new();
@@ -246,7 +246,7 @@ impl DiskReader {
         }
         let mut buckets = self.lock_known_buckets();
         buckets.add_discovered_buckets(found);
-        Ok(buckets.buckets_by_density().unwrap_or_default())
+        Ok(buckets.buckets_densest_first().unwrap_or_default())
     }
 
     pub(crate) fn lock_known_buckets(&self) -> MutexGuard<'_, BucketsWithRecords> {
@@ -284,7 +284,7 @@ impl DiskReader {
     /// Returns the reason if the store rejects all further commits. The node must then restart. A read or a
     /// compaction can cause this, so an idle node has to poll.
     pub fn fatal_error(&self) -> Option<String> {
-        self.maintenance_queue().lock_state().failure.clone()
+        self.maintenance_state().lock_state().failure.clone()
     }
 
     /// Returns the disk space in use, like [`Engine::disk_bytes`](crate::Engine::disk_bytes).
@@ -302,14 +302,14 @@ impl DiskReader {
     /// Asks the maintenance thread for a compaction. `request_seq` numbers the request; a number that is not
     /// higher than all earlier ones has no effect.
     pub fn request_compaction(&self, request_seq: u64) {
-        self.maintenance_queue().update_and_notify(|state| {
+        self.maintenance_state().update_and_notify(|state| {
             state.requested_compaction = state.requested_compaction.max(request_seq);
         });
     }
 
     /// While `is_deferred`, the store pauses to reclaim space only on request, or on a nearly full disk.
     pub fn defer_space_reclaim(&self, is_deferred: bool) {
-        self.maintenance_queue()
+        self.maintenance_state()
             .lock_state()
             .reclaim_policy
             .only_on_request = is_deferred;
@@ -317,7 +317,7 @@ impl DiskReader {
 
     /// Sets whether the store may reopen (pausing requests) to reclaim space. Ignored on a nearly full disk.
     pub fn allow_reopen_for_reclaim(&self, is_allowed: bool) {
-        self.maintenance_queue()
+        self.maintenance_state()
             .lock_state()
             .reclaim_policy
             .defers_reopen = !is_allowed;
@@ -331,11 +331,11 @@ impl DiskReader {
     /// Returns the progress of the compactions requested with
     /// [`request_compaction`](Self::request_compaction).
     pub fn compaction_progress(&self) -> CompactionProgress {
-        self.maintenance_queue().lock_state().compaction.clone()
+        self.maintenance_state().lock_state().compaction.clone()
     }
 
-    pub(crate) fn maintenance_queue(&self) -> &SharedMaintenanceState {
-        self.adapter.maintenance_queue()
+    pub(crate) fn maintenance_state(&self) -> &SharedMaintenanceState {
+        self.adapter.maintenance_state()
     }
 
     /// Runs a read that begins at `key`, and requests a repair if it fails.
@@ -347,7 +347,7 @@ impl DiskReader {
         key: &[u8],
         read: impl Fn(&dyn EngineReadView) -> Result<T, ReadError>,
     ) -> Result<T, UnreadableError> {
-        let queue = self.maintenance_queue();
+        let queue = self.maintenance_state();
         let mut repairs_before = None;
         let mut waits = 0..REPAIRS_PER_READ_MAX;
         loop {

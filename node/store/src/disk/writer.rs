@@ -103,7 +103,7 @@ impl Writer {
 
     /// Applies all writes or none, whatever the free space.
     pub(crate) fn commit(&mut self, writes: &[Write], persist: SyncMode) -> Result<(), WriteError> {
-        self.reader.maintenance_queue().check_not_failed()?;
+        self.reader.maintenance_state().check_not_failed()?;
         self.write_batch_to_engine(writes, persist)?;
         self.unsynced = persist == SyncMode::Later;
         match persist {
@@ -114,7 +114,7 @@ impl Writer {
 
     /// Makes every earlier commit durable.
     pub(crate) fn flush(&mut self) -> Result<(), WriteError> {
-        self.reader.maintenance_queue().check_not_failed()?;
+        self.reader.maintenance_state().check_not_failed()?;
         if self.unsynced {
             self.reader.adapter.sync()?;
             self.unsynced = false;
@@ -122,7 +122,7 @@ impl Writer {
         }
         self.marker.sync().map_err(|error| {
             self.reader
-                .maintenance_queue()
+                .maintenance_state()
                 .mark_store_failed("sync of the commit marker", &error)
         })
     }
@@ -142,7 +142,7 @@ impl Writer {
     pub(super) fn known_buckets(&self) -> Option<Vec<BucketId>> {
         self.reader
             .lock_known_buckets()
-            .buckets_by_density()
+            .buckets_densest_first()
             .or_else(|| self.saved_buckets.clone())
     }
 
@@ -150,7 +150,7 @@ impl Writer {
     /// crash would leave the corrupt file in place. Call [`save_metadata_backup`](Self::save_metadata_backup)
     /// after the repair.
     pub(crate) fn record_data_loss(&mut self, writes: &[Write]) -> Result<(), WriteError> {
-        self.reader.maintenance_queue().check_not_failed()?;
+        self.reader.maintenance_state().check_not_failed()?;
         let saved = self.marker.meta_hash;
         self.write_batch_to_engine(writes, SyncMode::Now)?;
         self.on_loss_recorded(writes);
@@ -161,12 +161,12 @@ impl Writer {
     /// Updates the writer's in-memory state for the writes with which a repair has recorded a loss.
     pub(crate) fn on_loss_recorded(&mut self, writes: &[Write]) {
         self.has_lost_hashes |= writes.iter().any(is_merkle_validity_marker);
-        self.update_meta_copy(writes);
+        self.update_meta_cache(writes);
     }
 
     /// Fails with `CommitError::Full` if the disk has too little free space for these writes.
     pub(crate) fn check_space(&self, writes: &[Write]) -> Result<(), WriteError> {
-        self.reader.maintenance_queue().check_not_failed()?;
+        self.reader.maintenance_state().check_not_failed()?;
         let puts = writes.iter().filter_map(|write| match write {
             Write::Put { table, key, value } if table.holds_records() => Some((*table, key, value)),
             Write::Put { .. } | Write::Delete { .. } => None,
@@ -209,7 +209,7 @@ impl Writer {
     }
 
     /// Reads the `Meta` table, except quarantined records, and the list of buckets.
-    pub(crate) fn read_meta_table_into_memory(&mut self) -> Result<(), UnreadableError> {
+    pub(crate) fn cache_meta_table(&mut self) -> Result<(), UnreadableError> {
         let mut meta = BTreeMap::new();
         for (start, end) in [
             (&b""[..], QUARANTINE_PREFIX),
@@ -232,7 +232,7 @@ impl Writer {
         }
         self.meta = Some(meta);
         self.has_lost_hashes = false;
-        self.share_lost_ranges_with_readers();
+        self.publish_lost_ranges();
         self.reader.list_buckets().map(drop)
     }
 
@@ -266,12 +266,12 @@ impl Writer {
             .adapter
             .write(&CommitBatch { sequence, changes }, persist)?;
         self.sequence = sequence;
-        self.update_meta_copy(writes);
+        self.update_meta_cache(writes);
         Ok(())
     }
 
     /// Applies a commit to the copy of the `Meta` table, and counts its bytes.
-    fn update_meta_copy(&mut self, writes: &[Write]) {
+    fn update_meta_cache(&mut self, writes: &[Write]) {
         let mut has_gap = false;
         for write in writes.iter().filter(|write| write.table() != Table::Trees) {
             self.written_bytes += write.size_bytes() as u64;
@@ -292,11 +292,11 @@ impl Writer {
             }
         }
         if has_gap {
-            self.share_lost_ranges_with_readers();
+            self.publish_lost_ranges();
         }
     }
 
-    fn share_lost_ranges_with_readers(&mut self) {
+    fn publish_lost_ranges(&mut self) {
         let keys = self.meta.iter().flat_map(BTreeMap::keys);
         let gaps: Vec<Gap> = keys.filter_map(|key| Gap::parse_marker_key(key)).collect();
         self.earlier_gaps.extend(&gaps);
@@ -318,7 +318,7 @@ impl Writer {
         }
         self.marker.write(self.sequence).map_err(|error| {
             self.reader
-                .maintenance_queue()
+                .maintenance_state()
                 .mark_store_failed("mark", &error)
         })
     }

@@ -123,7 +123,7 @@ impl FjallAdapter {
     }
 
     /// Returns a predicate that becomes true once all reads now in progress have ended. Blocks no reads.
-    pub(super) fn watch_current_reads_end(&self) -> impl Fn() -> bool + use<> {
+    pub(super) fn active_reads_barrier(&self) -> impl Fn() -> bool + use<> {
         let mut reads = self.lock_reads_in_progress();
         let batch = Arc::downgrade(&mem::take(&mut reads.current));
         reads.earlier.push(batch);
@@ -337,7 +337,7 @@ impl EngineAdapter for FjallAdapter {
         statistics
     }
 
-    fn maintenance_queue(&self) -> &SharedMaintenanceState {
+    fn maintenance_state(&self) -> &SharedMaintenanceState {
         &self.queue
     }
 

@@ -24,7 +24,7 @@ use rand::Rng;
 use rand_pcg::Pcg64Mcg;
 use tempfile::TempDir;
 
-use super::{journal_audit::KeysToFindInBatches, *};
+use super::{journal_audit::CommitMetadataKeys, *};
 use crate::{
     CommitError, DiskEngine, Engine as _, OpenReport, SyncMode, disk::key_layout::engine_key,
 };
@@ -72,7 +72,7 @@ fn populated_engine(tables: bool) -> (TempDir, DiskEngine, AckedVersions) {
     // Stop the maintenance thread, which would delete outdated files while a test copies them.
     engine
         .reader
-        .maintenance_queue()
+        .maintenance_state()
         .update_and_notify(|state| state.stop = true);
     let mut acknowledged = AckedVersions::new();
     for version in 1..=60 {
@@ -376,7 +376,7 @@ fn torn_unacknowledged_batch_reports_no_loss() {
 fn journal_audit_parses_real_engine_output() {
     let (dir, engine, _) = populated_engine(true);
     let skip = engine_key(Table::Meta, DATA_LOSS_MARKER_KEY);
-    let keys = KeysToFindInBatches {
+    let keys = CommitMetadataKeys {
         sequence: &LAST_COMMIT_NUMBER_KEY,
         data_loss: &skip,
     };
@@ -472,7 +472,7 @@ fn audit_detects_commits_missing_between_journals() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("9.jnl"), sealed).unwrap();
         fs::write(dir.path().join("10.jnl"), newest).unwrap();
-        let keys = KeysToFindInBatches {
+        let keys = CommitMetadataKeys {
             sequence: &LAST_COMMIT_NUMBER_KEY,
             data_loss: b"",
         };

@@ -14,7 +14,7 @@ use fjall::{
 };
 use quorate_core::storage::{DATA_LOSS_MARKER_KEY, Table};
 
-use super::journal_audit::{self, JournalAuditResult, KeysToFindInBatches};
+use super::journal_audit::{self, CommitMetadataKeys, JournalAuditResult};
 use crate::{
     disk::key_layout::{LAST_COMMIT_NUMBER_KEY, engine_key},
     options::{DiskOptions, MIB},
@@ -80,7 +80,7 @@ pub(super) fn compact_once(db: &Database, keyspace: &Keyspace) -> lsm_tree::Resu
 /// Checks fjall's journals for lost commits and a torn end. Changes nothing.
 pub(super) fn audit_journals(engine: &Path) -> io::Result<JournalAuditResult> {
     let data_loss_key = engine_key(Table::Meta, DATA_LOSS_MARKER_KEY);
-    let keys = KeysToFindInBatches {
+    let keys = CommitMetadataKeys {
         sequence: &LAST_COMMIT_NUMBER_KEY,
         data_loss: &data_loss_key,
     };
@@ -91,13 +91,13 @@ pub(super) fn audit_journals(engine: &Path) -> io::Result<JournalAuditResult> {
 /// space is no reason to abandon a data directory.
 pub(super) fn is_corruption(error: &fjall::Error) -> bool {
     if let fjall::Error::Io(error) | fjall::Error::Storage(fjall::LsmError::Io(error)) = error {
-        return is_invalid_file(error);
+        return is_corrupt_file_error(error);
     }
     !matches!(error, fjall::Error::Locked)
 }
 
 /// Whether an I/O error comes from wrong or missing contents, rather than from the operating system.
-pub(super) fn is_invalid_file(error: &io::Error) -> bool {
+pub(super) fn is_corrupt_file_error(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         io::ErrorKind::UnexpectedEof

@@ -38,7 +38,7 @@ const ITEM_HEADER_BYTES: usize = 1 + 1 + 1 + 8 + 2 + 4 + 4;
 
 /// The keys that the check of the journals looks for in each batch.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct KeysToFindInBatches<'a> {
+pub(super) struct CommitMetadataKeys<'a> {
     /// The key whose value is the number of the commit.
     pub(super) sequence: &'a [u8],
     /// A batch that writes this key may skip commit numbers: it records a loss that is already known.
@@ -71,10 +71,7 @@ pub(super) struct TornTail {
 }
 
 /// Reads every journal in `engine`.
-pub(super) fn audit(
-    engine: &Path,
-    keys: KeysToFindInBatches<'_>,
-) -> io::Result<JournalAuditResult> {
+pub(super) fn audit(engine: &Path, keys: CommitMetadataKeys<'_>) -> io::Result<JournalAuditResult> {
     let mut audit = JournalAuditResult::default();
     let journals = list_journal_files(engine)?;
     for (index, path) in journals.iter().enumerate() {
@@ -132,7 +129,7 @@ fn list_journal_files(engine: &Path) -> io::Result<Vec<PathBuf>> {
 /// One pass over one journal.
 struct JournalReader<'a> {
     reader: BufReader<File>,
-    keys: KeysToFindInBatches<'a>,
+    keys: CommitMetadataKeys<'a>,
     offset: u64,
     len: u64,
     item: Vec<u8>,
@@ -153,7 +150,7 @@ struct JournalBatch {
 }
 
 impl<'a> JournalReader<'a> {
-    fn new(path: &Path, keys: KeysToFindInBatches<'a>) -> io::Result<Self> {
+    fn new(path: &Path, keys: CommitMetadataKeys<'a>) -> io::Result<Self> {
         let file = File::open(path)?;
         let len = file.metadata()?.len();
         let reader = BufReader::with_capacity(256 * 1024, file);
@@ -230,15 +227,13 @@ impl<'a> JournalReader<'a> {
     fn read_item(&mut self, batch: &mut JournalBatch) -> io::Result<bool> {
         self.item.clear();
         self.item.push(TAG_ITEM);
-        if !self.append_bytes_to_item_buffer(ITEM_HEADER_BYTES - 1)? {
+        if !self.read_item_bytes(ITEM_HEADER_BYTES - 1)? {
             return Ok(false);
         }
         let key_bytes = usize::from(u16::from_le_bytes([self.item[11], self.item[12]]));
         let stored = [self.item[17], self.item[18], self.item[19], self.item[20]];
         let value_bytes = usize::try_from(u32::from_le_bytes(stored)).unwrap_or(usize::MAX);
-        if !self.append_bytes_to_item_buffer(key_bytes)?
-            || !self.append_bytes_to_item_buffer(value_bytes)?
-        {
+        if !self.read_item_bytes(key_bytes)? || !self.read_item_bytes(value_bytes)? {
             return Ok(false);
         }
         let (key, value) = self.item[ITEM_HEADER_BYTES..].split_at(key_bytes);
@@ -265,7 +260,7 @@ impl<'a> JournalReader<'a> {
 
     /// Appends bytes of the journal to the item. Returns false, and allocates nothing, if the
     /// journal is shorter.
-    fn append_bytes_to_item_buffer(&mut self, bytes: usize) -> io::Result<bool> {
+    fn read_item_bytes(&mut self, bytes: usize) -> io::Result<bool> {
         let end = self.offset.saturating_add(bytes as u64);
         if self.len < end {
             return Ok(false);

@@ -19,7 +19,7 @@ use super::{
     adapter::FjallAdapter,
     database::{self, BACKGROUND_THREADS},
     reclaim_space::SpaceReclaimer,
-    repair::{is_permanent_loss_error, repair},
+    repair::{is_data_loss_error, repair},
 };
 use crate::{
     disk::{
@@ -261,7 +261,7 @@ impl MaintenanceWorker<'_> {
     fn on_reclaim_error(&self, error: &(dyn Error + 'static)) {
         if error
             .downcast_ref()
-            .is_some_and(|error| is_permanent_loss_error(error, true))
+            .is_some_and(|error| is_data_loss_error(error, true))
         {
             self.queue.request_repair(&[], error);
         }

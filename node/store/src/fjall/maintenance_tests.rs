@@ -368,10 +368,7 @@ fn waiting_for_hung_read_blocks_no_commits_or_reads() {
     let reader = engine.reader();
     let fjall = adapter(&engine);
     let waits = fjall.read_with_keyspace(|_| {
-        let waits = [
-            fjall.watch_current_reads_end(),
-            fjall.watch_current_reads_end(),
-        ];
+        let waits = [fjall.active_reads_barrier(), fjall.active_reads_barrier()];
         engine
             .commit(&[put(1, "new".into())], SyncMode::Now)
             .unwrap();
@@ -396,7 +393,7 @@ fn scan_skips_other_buckets_and_stops_before_corruption() {
     let (mut engine, _) = DiskEngine::open(dir.path(), options()).unwrap();
     engine
         .reader
-        .maintenance_queue()
+        .maintenance_state()
         .update_and_notify(|state| state.stop = true);
     let writes: Vec<_> = (0..30)
         .map(|token| put_in_bucket(1 + token % 3, token))
@@ -430,7 +427,7 @@ fn commits_continue_when_engine_starts_no_compaction() {
     let (mut engine, _) = DiskEngine::open(dir.path(), options()).unwrap();
     engine
         .reader
-        .maintenance_queue()
+        .maintenance_state()
         .update_and_notify(|state| state.stop = true);
     adapter(&engine)
         .reopen(&engine.writer.lock(), 0, || Ok(()))

@@ -13,7 +13,7 @@ use lsm_tree::{
 
 use super::{
     database::{self, is_corruption},
-    sstable_rewrite::{InheritedSstableProperties, RewrittenTable},
+    sstable_rewrite::{RewrittenSstable, SstableFormat},
 };
 use crate::{data_directory::DataDirectory, disk::block_loss, options::DiskOptions};
 
@@ -91,13 +91,13 @@ fn reindex(directory: &DataDirectory, table: &Path) -> lsm_tree::Result<()> {
         counted => counted?,
     };
     let is_partitioned = sections.toc().section(b"index").is_some();
-    let format = InheritedSstableProperties {
+    let format = SstableFormat {
         id,
         compression,
         is_partitioned,
     };
     let entries = Scanner::new(table, blocks, compression, 0)?;
-    let draft = RewrittenTable::write_with_format(
+    let draft = RewrittenSstable::write_with_format(
         &directory.repair_staging_path(),
         table,
         format,

@@ -23,7 +23,9 @@ use std::{
 use fjall::{AbstractTree as _, Keyspace};
 use lsm_tree::{InternalValue, SeqNo, Table, TableId};
 
-use super::{adapter::FjallAdapter, database::BACKGROUND_THREADS, sstable_rewrite::RewrittenTable};
+use super::{
+    adapter::FjallAdapter, database::BACKGROUND_THREADS, sstable_rewrite::RewrittenSstable,
+};
 use crate::{
     data_directory::free_bytes,
     disk::{maintenance::POLL_INTERVAL, writer::SharedWriter},
@@ -108,7 +110,7 @@ impl SpaceReclaimer<'_> {
         usages.sort_by_key(SstableSpaceUsage::live_bytes);
         let mut done = 0;
         while done < usages.len() {
-            let drafts = self.rewrite_next_tables(&usages, &mut done)?;
+            let drafts = self.rewrite_sstable_batch(&usages, &mut done)?;
             while self.free_bytes()? >= options.disk_low_bytes
                 && self.fjall.queue.lock_state().reclaim_policy.defers_reopen
             {
@@ -122,7 +124,7 @@ impl SpaceReclaimer<'_> {
             let install = || {
                 drafts
                     .into_iter()
-                    .try_for_each(RewrittenTable::replace_original_sstable)
+                    .try_for_each(RewrittenSstable::replace_original_sstable)
             };
             self.fjall.reopen(&writer, BACKGROUND_THREADS, install)?;
         }
@@ -157,11 +159,11 @@ impl SpaceReclaimer<'_> {
 
     /// Copies the SSTables in `usages[*done..]` without their overwritten or deleted values. Stops when
     /// the copies take half of the free disk space.
-    fn rewrite_next_tables(
+    fn rewrite_sstable_batch(
         &self,
         usages: &[SstableSpaceUsage],
         done: &mut usize,
-    ) -> SpaceResult<Vec<RewrittenTable>> {
+    ) -> SpaceResult<Vec<RewrittenSstable>> {
         let keyspace = self.keyspace()?;
         let folder = self.writer.lock().directory.repair_staging_path();
         let mut drafts = Vec::new();
@@ -190,7 +192,7 @@ impl SpaceReclaimer<'_> {
                 let entries = table
                     .scan()?
                     .filter_map(|entry| entry.and_then(live).transpose());
-                drafts.push(RewrittenTable::write(&folder, table, entries)?);
+                drafts.push(RewrittenSstable::write(&folder, table, entries)?);
             }
             *done += 1;
         }
@@ -213,7 +215,7 @@ impl SpaceReclaimer<'_> {
         let writer = self.writer.lock();
         let (db, _) = self.fjall.database_and_keyspace()?;
         let oldest = db.visible_seqno();
-        let have_ended = self.fjall.watch_current_reads_end();
+        let have_ended = self.fjall.active_reads_barrier();
         // Release the writer while waiting, so that a hung read does not block commits.
         drop(writer);
         for _ in 0..WAIT_FOR_READERS_MS {

@@ -16,8 +16,8 @@ use quorate_core::{model::key::next_store_key, storage::Write};
 
 use super::{
     adapter::FjallAdapter,
-    database::{BACKGROUND_THREADS, is_invalid_file},
-    sstable_rewrite::RewrittenTable,
+    database::{BACKGROUND_THREADS, is_corrupt_file_error},
+    sstable_rewrite::RewrittenSstable,
 };
 use crate::disk::{
     bad_sectors::{BadSectors, is_eio},
@@ -44,7 +44,7 @@ pub(super) fn repair(
 ) -> Result<bool, RepairError> {
     let drafts = writer.lock().directory.repair_staging_path();
     let dir = writer.lock().directory.path().to_owned();
-    let Some(file) = find_failing_table(fjall, suspect)? else {
+    let Some(file) = find_corrupt_sstable(fjall, suspect)? else {
         return Ok(false);
     };
     // A deleted file may still be readable through an open descriptor, but cannot be replaced.
@@ -55,7 +55,7 @@ pub(super) fn repair(
         )));
     }
     let bad_sectors = BadSectors::find(&dir, &file.path)?;
-    if verify_table(&file, suspect).is_ok() {
+    if verify_sstable(&file, suspect).is_ok() {
         return Ok(false);
     }
     let (draft, lost) = copy_readable_entries(&drafts, &file, bad_sectors.is_some())?;
@@ -90,15 +90,15 @@ pub(super) fn repair(
     Ok(true)
 }
 
-fn find_failing_table(fjall: &FjallAdapter, suspect: &[u8]) -> Result<Option<File>, RepairError> {
+fn find_corrupt_sstable(fjall: &FjallAdapter, suspect: &[u8]) -> Result<Option<File>, RepairError> {
     let version = fjall.database_and_keyspace()?.1.tree.current_version();
     // The sort is stable, so newer SSTables come first. Compactions read them most often.
     let mut files: Vec<&File> = version.iter_tables().collect();
     files.sort_by_key(|file| !file.metadata.key_range.contains_key(suspect));
     for file in files {
-        fjall.queue.check_not_closing_or_failed()?;
-        if let Err(error) = verify_table(file, suspect) {
-            return if is_permanent_loss_error(&error, true) {
+        fjall.queue.check_store_running()?;
+        if let Err(error) = verify_sstable(file, suspect) {
+            return if is_data_loss_error(&error, true) {
                 Ok(Some(file.clone()))
             } else {
                 Err(error.into())
@@ -109,7 +109,7 @@ fn find_failing_table(fjall: &FjallAdapter, suspect: &[u8]) -> Result<Option<Fil
 }
 
 /// Reads every part of an SSTable, and returns the first error.
-fn verify_table(file: &File, suspect: &[u8]) -> lsm_tree::Result<()> {
+fn verify_sstable(file: &File, suspect: &[u8]) -> lsm_tree::Result<()> {
     file.scan()?.try_for_each(|entry| entry.map(drop))?;
     // A scan reads neither the index nor the Bloom filter, so also look keys up. A large filter has
     // many blocks, and each lookup reads only one of them.
@@ -120,11 +120,11 @@ fn verify_table(file: &File, suspect: &[u8]) -> lsm_tree::Result<()> {
 }
 
 /// Returns whether the error means that part of a file is permanently lost.
-pub(super) fn is_permanent_loss_error(error: &lsm_tree::Error, has_bad_sectors: bool) -> bool {
+pub(super) fn is_data_loss_error(error: &lsm_tree::Error, has_bad_sectors: bool) -> bool {
     let lsm_tree::Error::Io(error) = error else {
         return true;
     };
-    is_invalid_file(error) || (has_bad_sectors && is_eio(error))
+    is_corrupt_file_error(error) || (has_bad_sectors && is_eio(error))
 }
 
 /// Copies the readable entries of a corrupt SSTable. Returns the copy, and the unreadable key ranges.
@@ -132,18 +132,18 @@ fn copy_readable_entries(
     drafts: &Path,
     file: &File,
     has_bad_sectors: bool,
-) -> Result<(RewrittenTable, Vec<KeyRange>), RepairError> {
+) -> Result<(RewrittenSstable, Vec<KeyRange>), RepairError> {
     // If only the index or the filter is corrupt, nothing is lost.
     match file
         .scan()
-        .and_then(|entries| RewrittenTable::write(drafts, file, entries))
+        .and_then(|entries| RewrittenSstable::write(drafts, file, entries))
     {
         Ok(draft) => return Ok((draft, Vec::new())),
-        Err(error) if is_permanent_loss_error(&error, has_bad_sectors) => {}
+        Err(error) if is_data_loss_error(&error, has_bad_sectors) => {}
         Err(error) => return Err(error.into()),
     }
     let mut lost = Vec::new();
-    let draft = RewrittenTable::write(
+    let draft = RewrittenSstable::write(
         drafts,
         file,
         readable_entries(file, has_bad_sectors, &mut lost),
@@ -161,7 +161,7 @@ fn readable_entries(
     let mut previous = keys.min().clone();
     let mut is_in_loss = false;
     file.iter()
-        .take(iterator_steps_max(file))
+        .take(sstable_iteration_limit(file))
         .filter(move |entry| match entry {
             Ok(entry) => {
                 previous = entry.key.user_key.clone();
@@ -177,13 +177,13 @@ fn readable_entries(
                 if !mem::replace(&mut is_in_loss, true) {
                     lost.push(previous.to_vec()..next_store_key(keys.max()).into());
                 }
-                !is_permanent_loss_error(error, has_bad_sectors)
+                !is_data_loss_error(error, has_bad_sectors)
             }
         })
 }
 
 /// Bounds an iteration. fjall skips a corrupt data block, but repeats a corrupt index's error indefinitely.
-fn iterator_steps_max(file: &File) -> usize {
+fn sstable_iteration_limit(file: &File) -> usize {
     usize::try_from(file.metadata.item_count + file.metadata.data_block_count).unwrap_or(usize::MAX)
 }
 
@@ -222,14 +222,14 @@ fn record_data_loss(
     for range in lost {
         for entry in possibly_overwritten_values(&keyspace, writer.directory.path(), file, range)? {
             let value = Bytes::copy_from_slice(&entry.value);
-            batch.extend(block_loss::writes_invalidating_stale_row(
+            batch.extend(block_loss::stale_row_cleanup_writes(
                 &*view,
                 &entry.key.user_key,
                 &value,
             ));
         }
     }
-    batch.extend(block_loss::writes_recording_loss(
+    batch.extend(block_loss::data_loss_marker_writes(
         writer, &*view, &*view, lost,
     )?);
     drop(view);
@@ -252,12 +252,12 @@ fn possibly_overwritten_values(
     for file in keyspace.tree.current_version().iter_tables() {
         let range = fjall::Slice::from(&lost.start[..])..lost.end[..].into();
         let mut failure = None;
-        let listed = file.range(range).take(iterator_steps_max(file));
+        let listed = file.range(range).take(sstable_iteration_limit(file));
         let mut entries: Vec<_> = listed
             .filter_map(|entry| entry.map_err(|error| failure = Some(error)).ok())
             .collect();
         if let Some(error) = failure.filter(|_| *file.path != corrupt) {
-            if !is_permanent_loss_error(&error, BadSectors::find(dir, &file.path)?.is_some()) {
+            if !is_data_loss_error(&error, BadSectors::find(dir, &file.path)?.is_some()) {
                 return Err(error.into());
             }
             // If only its index is corrupt, this file will keep all its entries.

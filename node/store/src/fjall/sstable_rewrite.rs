@@ -19,7 +19,7 @@ use tempfile::TempPath;
 
 /// A finished copy of an SSTable, not yet installed in its place. Dropping it deletes its file.
 #[derive(Debug)]
-pub(super) struct RewrittenTable {
+pub(super) struct RewrittenSstable {
     path: TempPath,
     /// The SSTable file that this copy replaces.
     pub(super) original: PathBuf,
@@ -27,13 +27,13 @@ pub(super) struct RewrittenTable {
 
 /// The properties that a copy takes over from its SSTable.
 #[derive(Clone, Copy)]
-pub(super) struct InheritedSstableProperties {
+pub(super) struct SstableFormat {
     pub(super) id: TableId,
     pub(super) compression: CompressionType,
     pub(super) is_partitioned: bool,
 }
 
-impl RewrittenTable {
+impl RewrittenSstable {
     /// Writes `entries`, a sorted subset of the SSTable `table`, to a durable file in the folder
     /// `drafts`. The next start removes any such file that a crash has left there.
     pub(super) fn write(
@@ -41,7 +41,7 @@ impl RewrittenTable {
         table: &Table,
         entries: impl Iterator<Item = lsm_tree::Result<InternalValue>>,
     ) -> lsm_tree::Result<Self> {
-        let format = InheritedSstableProperties {
+        let format = SstableFormat {
             id: table.id(),
             compression: table.metadata.data_block_compression,
             is_partitioned: table.regions.index.is_some(),
@@ -61,7 +61,7 @@ impl RewrittenTable {
     pub(super) fn write_with_format(
         drafts: &Path,
         original: &Path,
-        format: InheritedSstableProperties,
+        format: SstableFormat,
         entries: impl Iterator<Item = lsm_tree::Result<InternalValue>>,
     ) -> lsm_tree::Result<Self> {
         fs::create_dir_all(drafts)?;

@@ -124,7 +124,7 @@ impl RocksAdapter {
     /// The caller must prevent concurrent commits.
     pub(super) fn reopen(&self) -> Result<(), ReadError> {
         self.queue
-            .check_not_closing_or_failed()
+            .check_store_running()
             .map_err(|error| ReadError::Io(error.to_string()))?;
         self.close_database();
         let opened = Database::open(&self.engine_dir, self.options).and_then(|database| {
@@ -297,7 +297,7 @@ impl EngineAdapter for RocksAdapter {
         self.write_batch_blocking(build, persist)?;
         self.last_commit.store(batch.sequence, Ordering::Relaxed);
         self.lock_garbage_estimate()
-            .count_applied_batch(freed, bytes);
+            .record_batch_garbage(freed, bytes);
         Ok(())
     }
 
@@ -333,7 +333,7 @@ impl EngineAdapter for RocksAdapter {
         }
     }
 
-    fn maintenance_queue(&self) -> &SharedMaintenanceState {
+    fn maintenance_state(&self) -> &SharedMaintenanceState {
         &self.queue
     }
 

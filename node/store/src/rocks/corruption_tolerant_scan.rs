@@ -52,10 +52,7 @@ pub(super) fn scan_skipping_corrupt_blocks(
 }
 
 /// Returns the error of a seek to the start of `range`, if there is one.
-pub(super) fn probe_seek_for_error(
-    view: &dyn EngineReadView,
-    range: KeyRange,
-) -> Option<ReadError> {
+pub(super) fn seek_error(view: &dyn EngineReadView, range: KeyRange) -> Option<ReadError> {
     view.range(range, false).next()?.err()
 }
 
@@ -68,7 +65,7 @@ fn first_key_after_corrupt_block(
     let error = error.to_string();
     let is_before_end = |key: Vec<u8>| {
         key <= range.start
-            || probe_seek_for_error(view, key..range.end.clone()).is_some_and(|other| {
+            || seek_error(view, key..range.end.clone()).is_some_and(|other| {
                 block_named_in_error(&other.to_string()) == block_named_in_error(&error)
             })
     };

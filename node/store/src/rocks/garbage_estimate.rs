@@ -15,8 +15,8 @@ use crate::disk::{engine_adapter::CommitBatch, key_layout::engine_key_to_store_k
 /// Values above this size are not sampled: they are not tombstones, and trigger compactions by themselves.
 const TOMBSTONE_BYTES_MAX: usize = 512;
 /// This many changes after each garbage check are all measured, because a few deletes may free large values.
-const CHANGES_BEFORE_SAMPLING: u64 = 512;
-/// Beyond `CHANGES_BEFORE_SAMPLING`, one change in this many is measured.
+const FULLY_MEASURED_WRITES: u64 = 512;
+/// Beyond `FULLY_MEASURED_WRITES`, one change in this many is measured.
 const CHANGES_PER_SAMPLE: u64 = 64;
 
 /// The file in the engine's folder that holds the estimate. If it is lost, space comes back with ordinary
@@ -109,7 +109,7 @@ impl GarbageEstimate {
                 continue;
             }
             self.changes += 1;
-            let step = if self.changes <= CHANGES_BEFORE_SAMPLING {
+            let step = if self.changes <= FULLY_MEASURED_WRITES {
                 1
             } else {
                 CHANGES_PER_SAMPLE
@@ -129,7 +129,7 @@ impl GarbageEstimate {
     }
 
     /// Counts a batch of `written` bytes that has been applied.
-    pub(super) fn count_applied_batch(&mut self, freed: Vec<(&[u8], u64)>, written: usize) {
+    pub(super) fn record_batch_garbage(&mut self, freed: Vec<(&[u8], u64)>, written: usize) {
         self.written_bytes += written as u64;
         for (key, bytes) in freed {
             self.add_dead_bytes(key, bytes);

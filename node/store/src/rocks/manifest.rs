@@ -24,7 +24,7 @@ const TAG_DELETED_FILE: u64 = 6;
 const CRC_MASK_DELTA: u32 = 0xa282_ead8;
 
 /// Appends an edit for each file to the MANIFEST in `engine`. The next open makes the edits durable.
-pub(super) fn remove_tables(engine: &Path, files: &[LiveFile]) -> io::Result<()> {
+pub(super) fn remove_sstables(engine: &Path, files: &[LiveFile]) -> io::Result<()> {
     let path = engine.join(fs::read_to_string(engine.join("CURRENT"))?.trim_end());
     let mut log = fs::read(&path)?;
     log.truncate(intact_log_len(&log));

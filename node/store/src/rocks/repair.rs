@@ -77,7 +77,7 @@ pub(super) fn repair(
     }
     tracing::warn!(error, "repairing the store; its writes wait meanwhile");
     let mut writer = writer.lock();
-    rocks.queue.check_not_closing_or_failed()?;
+    rocks.queue.check_store_running()?;
     let outcome = rocks
         .stalls
         .time_write_stall(|| repair.run(&mut writer, error));
@@ -125,13 +125,13 @@ impl SstableRepairJob<'_> {
         self.corrupt_files = self.rocks.database().live_sstables()?;
         self.corrupt_files.retain(|file| names.contains(&file.name));
         let mut must_search = sstable_named_in_error(error).is_none()
-            && !self.add_sstables_failing_to_open(error, writer)?;
+            && !self.add_unopenable_sstables(error, writer)?;
         loop {
             match self.attempt_repair_once(writer, mem::take(&mut must_search)) {
                 Ok(()) => return Ok(()),
                 Err(AttemptError::Read(error)) if self.add_corrupt_file(&error.to_string())? => {}
                 Err(AttemptError::Read(ReadError::Corrupt(error)))
-                    if self.add_sstables_failing_to_open(&error, writer)? => {}
+                    if self.add_unopenable_sstables(&error, writer)? => {}
                 Err(AttemptError::Read(error)) => return Err(error.into()),
                 Err(AttemptError::Repair(error)) => return Err(error),
             }
@@ -186,7 +186,7 @@ impl SstableRepairJob<'_> {
 
     /// Adds the SSTables that fail to open with `error`, and returns whether there are any. RocksDB parses a
     /// file's properties before it verifies their checksum, and the parser's errors do not name the file.
-    fn add_sstables_failing_to_open(
+    fn add_unopenable_sstables(
         &mut self,
         error: &str,
         writer: &Writer,
@@ -222,7 +222,7 @@ impl SstableRepairJob<'_> {
     }
 
     /// Passes `error` on, unless it means that a block of the corrupt files is unreadable.
-    fn ignore_known_corruption_error(&self, error: ReadError) -> Result<(), ReadError> {
+    fn ignore_known_corruption(&self, error: ReadError) -> Result<(), ReadError> {
         let message = error.to_string();
         let is_loss = match (
             ErrorClass::from_message(&message),
@@ -288,7 +288,7 @@ impl SstableRepairJob<'_> {
             .map(|run| run[0].start.clone()..run[run.len() - 1].end.clone())
             .collect();
         draft.write_batch()?;
-        let changes = block_loss::writes_recording_loss(writer, &corrupt, &database, &lost)?;
+        let changes = block_loss::data_loss_marker_writes(writer, &corrupt, &database, &lost)?;
         self.check_still_unreadable(&corrupt, blocks)?;
         draft.apply(&changes)?;
         for key in [&LAST_COMMIT_NUMBER_KEY[..], &COMMIT_COUNT_KEY] {
@@ -317,7 +317,7 @@ impl SstableRepairJob<'_> {
                 fs::copy(from, draft.join(name))?;
             }
         }
-        manifest::remove_tables(draft, &self.corrupt_files)
+        manifest::remove_sstables(draft, &self.corrupt_files)
     }
 
     fn open_repaired_copy(&self, path: &Path) -> Result<Database, ReadError> {
@@ -346,7 +346,7 @@ impl SstableRepairJob<'_> {
         for (rows, part) in (1..u64::MAX).zip(
             corruption_tolerant_scan::scan_skipping_corrupt_blocks(corrupt, range.clone()),
         ) {
-            self.rocks.queue.check_not_closing_or_failed()?;
+            self.rocks.queue.check_store_running()?;
             if rows.is_multiple_of(ROWS_PER_PROGRESS_LOG) {
                 tracing::info!(rows, "still repairing the store");
             }
@@ -360,7 +360,7 @@ impl SstableRepairJob<'_> {
                     }
                 }
                 RowOrUnreadableRange::Unreadable(block, error) => {
-                    self.ignore_known_corruption_error(error)?;
+                    self.ignore_known_corruption(error)?;
                     while let Some(row) = next_before(&block.end)? {
                         self.keep_or_invalidate_row(corrupt, &row, draft)?;
                     }
@@ -386,8 +386,8 @@ impl SstableRepairJob<'_> {
             Ok(current) if current.as_ref() == Some(value) => {}
             Ok(current) => draft.put_or_delete(key, current.as_deref())?,
             Err(error) => {
-                self.ignore_known_corruption_error(error)?;
-                let changes = block_loss::writes_invalidating_stale_row(draft.database, key, value);
+                self.ignore_known_corruption(error)?;
+                let changes = block_loss::stale_row_cleanup_writes(draft.database, key, value);
                 draft.invalidated_bytes +=
                     changes.iter().map(Write::size_bytes).sum::<usize>() as u64;
                 if draft.invalidated_bytes > INVALIDATED_TABLES_MAX * self.rocks.options.table_bytes
@@ -411,9 +411,8 @@ impl SstableRepairJob<'_> {
     ) -> Result<(), AttemptError> {
         let transient = || RepairError::Io("the disk fails intermittently".to_owned());
         for block in blocks {
-            self.ignore_known_corruption_error(
-                corruption_tolerant_scan::probe_seek_for_error(corrupt, block)
-                    .ok_or_else(transient)?,
+            self.ignore_known_corruption(
+                corruption_tolerant_scan::seek_error(corrupt, block).ok_or_else(transient)?,
             )?;
         }
         let checked = self

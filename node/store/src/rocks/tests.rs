@@ -374,7 +374,7 @@ fn scan_stops_at_corrupt_block() {
         // Prevent the repair.
         engine
             .reader
-            .maintenance_queue()
+            .maintenance_state()
             .update_and_notify(|state| state.stop = true);
         let mut bounds = ScanBounds {
             reverse,

@@ -175,7 +175,7 @@ impl World {
         let is_member = self
             .rings
             .newest()
-            .member_data_dir_id(self.processes[node].id)
+            .voter_data_dir_id(self.processes[node].id)
             .is_some();
         let unknown = u64::from(!is_member) * self.processes.len() as u64 * 1_000_000_000;
         let since = began.checked_sub(SETTLE_TIME.max(unknown));
@@ -229,7 +229,7 @@ impl World {
         let is_bootstrapping = self
             .rings
             .newest()
-            .member_data_dir_id(self.processes[node].id)
+            .voter_data_dir_id(self.processes[node].id)
             == Some(NodeUuid::ANY);
         2 * numbers.copied().filter(responds).count() <= voters.len()
             && (is_bootstrapping || self.processes[node].is_site_only)

@@ -233,7 +233,7 @@ impl Catalogue {
     }
 
     /// Checks that the bucket id or bulk load ticket that a write expects is still current.
-    pub(crate) fn check_expected_id_or_ticket(
+    pub(crate) fn check_write_target_is_current(
         &self,
         bucket: &Bucket,
         guard: Option<WriteGuard>,
@@ -319,7 +319,7 @@ impl Catalogue {
         let mut info = BucketInfo::clone(&entry.info);
         info.loads = (*bulk_loads != BulkLoads::default()).then_some(bulk_loads);
         self.entries.insert(name.to_owned(), entry);
-        self.sync_hidden_generation_settings(author, &info);
+        self.reconcile_hidden_generations(author, &info);
         Ok(self.replace_bucket_settings(info))
     }
 
@@ -378,7 +378,7 @@ impl Catalogue {
     }
 
     /// Updates a bucket's hidden generations to match `info`, allocating separate index ids for each.
-    pub(super) fn sync_hidden_generation_settings(&mut self, author: NodeId, info: &BucketInfo) {
+    pub(super) fn reconcile_hidden_generations(&mut self, author: NodeId, info: &BucketInfo) {
         let Some(mut entry) = self.entries.remove(&info.name) else {
             return;
         };

@@ -3,7 +3,7 @@
 use quorate_ring::RingEpoch;
 use quorate_wire::VersionBound;
 
-use super::{Catalogue, ID_COUNTER_BITS, ID_CREATOR_NODES_MAX};
+use super::{BUCKET_ID_PREFIXES_MAX, Catalogue, ID_COUNTER_BITS};
 use crate::model::versions::mode;
 
 /// A forced ring change skips this many bucket ids per node, because the lost majority may have used them.
@@ -11,14 +11,14 @@ const FORCED_CHANGE_ID_SKIP: u64 = 1 << 20;
 
 impl Catalogue {
     /// Sets the random number that identifies this cluster, unless it is already set.
-    pub fn ensure_random_cluster_id(&mut self, random: u64) {
+    pub fn ensure_cluster_incarnation(&mut self, random: u64) {
         // The bucket id counters start at this value, so leave them at least half of their range.
         self.incarnation
             .get_or_insert(random % (1 << (ID_COUNTER_BITS - 1)));
     }
 
     /// Returns the random number that identifies this cluster; zero until a bucket is changed.
-    pub(crate) fn random_cluster_id(&self) -> u64 {
+    pub(crate) fn cluster_incarnation(&self) -> u64 {
         self.incarnation.unwrap_or(0)
     }
 
@@ -45,8 +45,8 @@ impl Catalogue {
     pub(crate) fn record_forced_ring_change(&mut self, epoch: RingEpoch) {
         self.history.record_forced_ring_change(epoch);
         // Skip ids that the lost nodes may have used, or their records could later end up in a new bucket.
-        let first = self.random_cluster_id();
-        for creator in 0..ID_CREATOR_NODES_MAX {
+        let first = self.cluster_incarnation();
+        for creator in 0..BUCKET_ID_PREFIXES_MAX {
             *self.id_counters.entry(creator).or_insert(first) += FORCED_CHANGE_ID_SKIP;
         }
     }
@@ -61,7 +61,7 @@ impl Catalogue {
         let mut history = self.history.clone();
         history.advance_epoch_and_time(next, now_ms);
         VersionBound {
-            incarnation: self.random_cluster_id(),
+            incarnation: self.cluster_incarnation(),
             lead: history
                 .version_upper_bound()
                 .saturating_sub(now_ms.saturating_mul(1_000)),

@@ -238,7 +238,7 @@ fn version_floor_stays_within_javascript_safe_integers() {
 fn bucket_ids_differ_between_clusters() {
     let [first, second] = [1 << 20, u64::MAX].map(|random| {
         let mut catalogue = Catalogue::with_default_bucket(3);
-        catalogue.ensure_random_cluster_id(random);
+        catalogue.ensure_cluster_incarnation(random);
         create_strong(&mut catalogue, "locks", None);
         catalogue.find("locks").unwrap().id
     });

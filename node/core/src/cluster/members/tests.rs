@@ -167,7 +167,7 @@ fn departed_member_stays_known_unless_dead() {
         cluster.adopt_config(&Arc::new(left));
         let next = ring_change_config(&cluster.config, &[1, 2]);
         let before = cluster.adopt_config(&Arc::new(next));
-        cluster.keep_departed_as_pending(out, &before);
+        cluster.reconcile_pending_members(out, &before);
         assert_eq!(cluster.is_known_node(node_id(3)), !dead);
     }
 }
@@ -180,7 +180,7 @@ fn old_removal_does_not_hide_node_that_rejoined_and_left() {
     cluster.forget_node(out, "n4").unwrap();
     for members in [&[1, 2, 3, 4][..], &[1, 2, 3], &[1, 2, 3]] {
         let before = cluster.adopt_config(&Arc::new(stable_config(&cluster.config, members)));
-        cluster.keep_departed_as_pending(out, &before);
+        cluster.reconcile_pending_members(out, &before);
     }
     assert!(cluster.is_known_node(node_id(4)), "it may still hold hints");
 }
@@ -193,7 +193,7 @@ fn pending_member_keeps_address_when_entering_ring() {
     // The new ring still lists `n4` at its old address.
     let next = ring_change_config(&cluster.config, &[1, 2, 3, 4]);
     let before = cluster.adopt_config(&Arc::new(next));
-    cluster.keep_departed_as_pending(out, &before);
+    cluster.reconcile_pending_members(out, &before);
     assert!(cluster.pending_members.is_empty());
     let placed = cluster.config.member(node_id(4)).expect("it joins");
     assert_eq!(cluster.with_current_address(placed), moved_member(4));
@@ -205,7 +205,7 @@ fn stale_member_list_does_not_restore_dead_member() {
     let SharedState { cluster, out, .. } = &mut shared;
     let mut before = stable_config(&cluster.config, &[1, 2, 3, 4]);
     before.dead = vec![node_id(4)];
-    cluster.keep_departed_as_pending(out, &before);
+    cluster.reconcile_pending_members(out, &before);
     cluster.merge_members(out, &record(&member(4), 0));
     assert!(!cluster.is_known_node(node_id(4)));
 }

@@ -93,7 +93,7 @@ fn config_being_stored_returns_newest() {
     let mut shared = shared_state(3);
     let first = ring_change_config(&shared.cluster.config, &[1, 2]);
     let second =
-        first.switch_reads_to_new_ring(|node| first.member_data_dir_id(node).expect("it votes"));
+        first.switch_reads_to_new_ring(|node| first.voter_data_dir_id(node).expect("it votes"));
     let out = &mut shared.out;
     out.persist_node_state(
         Vec::new(),

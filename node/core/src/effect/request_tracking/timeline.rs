@@ -171,7 +171,7 @@ impl CallKind {
 
 /// One call to a replica or to the local disk, with its start and end times.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct TimedPeerOrDiskCall {
+pub struct CallTiming {
     /// The node that was called.
     pub node: NodeId,
     /// The kind of work requested.
@@ -202,7 +202,7 @@ pub struct Timeline {
     /// When the response was sent.
     pub ended: Instant,
     /// The request's calls to replicas and to the disk; at most 128.
-    pub calls: SmallVec<[TimedPeerOrDiskCall; 4]>,
+    pub calls: SmallVec<[CallTiming; 4]>,
     /// Present if the request is traced.
     pub trace: Option<TraceSpanContext>,
     error: Option<ErrorCode>,
@@ -229,7 +229,7 @@ impl Timeline {
         }
     }
 
-    fn pending_call(&mut self, node: NodeId, kind: CallKind) -> Option<&mut TimedPeerOrDiskCall> {
+    fn pending_call(&mut self, node: NodeId, kind: CallKind) -> Option<&mut CallTiming> {
         let mut calls = self.calls.iter_mut();
         calls.find(|call| call.node == node && call.kind == kind && call.responded_at.is_none())
     }
@@ -238,13 +238,13 @@ impl Timeline {
         if self.pending_call(node, kind).is_some() {
             return;
         }
-        let call = TimedPeerOrDiskCall {
+        let call = CallTiming {
             node,
             kind,
             sent_at: now,
             responded_at: None,
         };
-        let wait = |call: &&mut TimedPeerOrDiskCall| {
+        let wait = |call: &&mut CallTiming| {
             call.responded_at
                 .map_or(Duration::MAX, |at| at - call.sent_at)
         };
@@ -308,11 +308,11 @@ impl Timeline {
 
     /// Returns how long the request waited for `call`. If the request succeeded without the call's response,
     /// this excludes the time covered by completed calls, leaving e.g. the delay before using a fallback.
-    fn time_waited_for_call(&self, call: &TimedPeerOrDiskCall) -> Duration {
+    fn time_waited_for_call(&self, call: &CallTiming) -> Duration {
         if call.responded_at.is_some() || self.error.is_some() {
             return call.responded_at.unwrap_or(self.ended) - call.sent_at;
         }
-        let interval = |other: &TimedPeerOrDiskCall| Some((other.sent_at, other.responded_at?));
+        let interval = |other: &CallTiming| Some((other.sent_at, other.responded_at?));
         let mut explained: Vec<_> = self.calls.iter().filter_map(interval).collect();
         explained.sort_unstable();
         let mut wait = Duration::ZERO;

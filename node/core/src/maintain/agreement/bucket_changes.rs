@@ -16,7 +16,9 @@ use quorate_wire::{
 
 use super::{
     ConfigAgreement,
-    config_change::{ConfigChange, ConfigChangeOp, ReplyIfChosen, catalogue_to_edit, next_epoch},
+    config_change::{
+        ConfigChange, ConfigChangeOp, ConfigChangeReply, catalogue_to_edit, next_epoch,
+    },
     finalize_upgrade,
     strong_version_floors::catalogue_for_epoch,
 };
@@ -57,7 +59,7 @@ pub(crate) fn on_request(
 
 /// Proposes the change that has waited longest. If another proposal is in progress,
 /// this runs again when that is decided.
-pub(crate) fn propose_waiting_change(
+pub(crate) fn propose_next_config_change(
     cx: &mut Cx<'_>,
     operations: &mut Operations,
     agreement: &mut ConfigAgreement,
@@ -125,7 +127,7 @@ fn plan_bucket_change(
     handle: OpHandle,
     name: &str,
     change: &BucketChange,
-) -> Result<(ClusterConfig, ReplyIfChosen), ErrorBody> {
+) -> Result<(ClusterConfig, ConfigChangeReply), ErrorBody> {
     // Without a majority, the catalogue may be outdated, so "not found" could be wrong. Still report "already
     // exists", because applications create their buckets at every start.
     let majority = check_voter_majority_up(voters, "buckets");
@@ -161,7 +163,7 @@ fn plan_bucket_change(
         handle.0
     );
     let config = config_with_catalogue(cx, &next, note);
-    Ok((config, ReplyIfChosen::Bucket(Box::new(info))))
+    Ok((config, ConfigChangeReply::Bucket(Box::new(info))))
 }
 
 /// Returns the configuration that applies the requested change to the current access rules.
@@ -169,12 +171,12 @@ fn plan_access_change(
     cx: &Cx<'_>,
     voters: LiveVoterCount,
     change: &AccessChange,
-) -> Result<(ClusterConfig, ReplyIfChosen), ErrorBody> {
+) -> Result<(ClusterConfig, ConfigChangeReply), ErrorBody> {
     let next = cx.cluster.access.with_change(change)?;
     check_voter_majority_up(voters, "access")?;
     Ok((
         cx.cluster.config.with_access_rules(next.to_bytes()),
-        ReplyIfChosen::Access,
+        ConfigChangeReply::Access,
     ))
 }
 
@@ -183,7 +185,7 @@ fn config_marking_writes_stopped(
     cx: &Cx<'_>,
     bucket: &BucketInfo,
     epoch: RingEpoch,
-) -> Result<(ClusterConfig, ReplyIfChosen), ErrorBody> {
+) -> Result<(ClusterConfig, ConfigChangeReply), ErrorBody> {
     let mut next = catalogue_for_epoch(cx, next_epoch(cx));
     let name = &bucket.name;
     let mut info = next.confirm_writes_stopped(name, epoch)?;
@@ -194,7 +196,7 @@ fn config_marking_writes_stopped(
     }
     let note = format!("bucket {name}: all nodes have confirmed epoch {epoch}");
     let config = cx.cluster.config.with_buckets(next.to_bytes().into(), note);
-    Ok((config, ReplyIfChosen::Bucket(Box::new(info))))
+    Ok((config, ConfigChangeReply::Bucket(Box::new(info))))
 }
 
 /// Returns the next configuration, with this catalogue. A ring change keeps its own note.

@@ -128,7 +128,7 @@ pub(super) fn catalogue_to_edit(cx: &Cx<'_>) -> Catalogue {
 
 /// The result to report to the client if the proposal is chosen.
 #[derive(Clone, Debug)]
-pub(crate) enum ReplyIfChosen {
+pub(crate) enum ConfigChangeReply {
     Bucket(Box<BucketInfo>),
     Access,
     Version,
@@ -141,11 +141,11 @@ enum ChangeState {
     /// This node has proposed `config`, which contains the change.
     Proposed {
         config: Box<ClusterConfig>,
-        outcome: ReplyIfChosen,
+        outcome: ConfigChangeReply,
     },
     /// Paxos has chosen the change, and the nodes are adopting it.
     Propagating {
-        outcome: ReplyIfChosen,
+        outcome: ConfigChangeReply,
         /// The epoch of the configuration that the nodes have to confirm.
         epoch: RingEpoch,
     },
@@ -186,7 +186,7 @@ impl ConfigChangeOp {
     }
 
     /// Records that this node has proposed `config` to carry out this change.
-    pub(crate) fn mark_proposed(&mut self, config: ClusterConfig, outcome: ReplyIfChosen) {
+    pub(crate) fn mark_proposed(&mut self, config: ClusterConfig, outcome: ConfigChangeReply) {
         let config = Box::new(config);
         self.state = ChangeState::Proposed { config, outcome };
     }
@@ -215,7 +215,7 @@ impl ConfigChangeOp {
             return false;
         };
         if ours {
-            if matches!(outcome, ReplyIfChosen::Access) {
+            if matches!(outcome, ConfigChangeReply::Access) {
                 // Reserve half of the remaining time, so that the response arrives before the timeout.
                 let left = self.deadline.since(cx.now.mono);
                 self.deadline = cx.now.mono + ACCESS_CONFIRM_TIMEOUT.min(left / 2);
@@ -253,7 +253,7 @@ impl ConfigChangeOp {
         let ChangeState::Propagating { outcome, epoch } = &self.state else {
             return self.wait_for_next_timeout();
         };
-        if let ReplyIfChosen::Bucket(bucket) = outcome
+        if let ConfigChangeReply::Bucket(bucket) = outcome
             && cx
                 .cluster
                 .catalogue
@@ -276,18 +276,20 @@ impl ConfigChangeOp {
         let is_up = |node| cx.cluster.is_up(node);
         let is_confirmed = is_majority && !self.unconfirmed_nodes(cx).into_iter().any(is_up);
         let response = match outcome {
-            ReplyIfChosen::Bucket(info) if is_confirmed => Response::Bucket((**info).clone()),
-            ReplyIfChosen::Access if is_confirmed || self.deadline <= cx.now.mono => {
+            ConfigChangeReply::Bucket(info) if is_confirmed => Response::Bucket((**info).clone()),
+            ConfigChangeReply::Access if is_confirmed || self.deadline <= cx.now.mono => {
                 Response::Access(Box::new(AccessReply {
                     rules: cx.cluster.access.rules().clone(),
                     in_use: Vec::new(),
                     unconfirmed: cx.cluster.node_names(self.unconfirmed_nodes(cx)),
                 }))
             }
-            ReplyIfChosen::Version if is_confirmed => Response::Maintenance(
+            ConfigChangeReply::Version if is_confirmed => Response::Maintenance(
                 MaintenanceReply::Finalize(cx.cluster.cluster_format_version()),
             ),
-            ReplyIfChosen::Bucket(_) | ReplyIfChosen::Access | ReplyIfChosen::Version => {
+            ConfigChangeReply::Bucket(_)
+            | ConfigChangeReply::Access
+            | ConfigChangeReply::Version => {
                 return self.wait_for_next_timeout();
             }
         };
@@ -356,7 +358,7 @@ impl ConfigChangeOp {
     fn on_timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
         if self.deadline <= cx.now.mono {
             if let ChangeState::Propagating {
-                outcome: ReplyIfChosen::Access,
+                outcome: ConfigChangeReply::Access,
                 ..
             } = self.state
             {
@@ -383,7 +385,7 @@ impl ConfigChangeOp {
 pub(super) fn serving_nodes(cx: &Cx<'_>) -> BTreeSet<NodeId> {
     let config = &cx.cluster.config;
     let members = config
-        .members_of_both_rings()
+        .members_of_either_ring()
         .into_iter()
         .filter(|node| is_ring_member(config, *node));
     members

@@ -214,7 +214,7 @@ impl EpochFencing {
         record_key: &RecordKey,
     ) -> bool {
         !self.fenced_writes.is_empty()
-            && self.take_write_began_in_old_epoch(node, id)
+            && self.take_fenced_write(node, id)
             && cx
                 .cluster
                 .config
@@ -223,7 +223,7 @@ impl EpochFencing {
 
     /// True if a peer's write was in progress when this node adopted the current configuration. Call
     /// it once per response to the write: it consumes an entry of `fenced_writes`.
-    fn take_write_began_in_old_epoch(&mut self, node: NodeId, id: RpcId) -> bool {
+    fn take_fenced_write(&mut self, node: NodeId, id: RpcId) -> bool {
         let Some(count) = self.fenced_writes.get_mut(&(node, id)) else {
             return false;
         };

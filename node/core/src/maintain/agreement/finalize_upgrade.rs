@@ -15,7 +15,7 @@ use quorate_wire::{
     ErrorBody, ErrorCode, MaintenanceReply, Response, upgrade::check_no_older_release,
 };
 
-use super::config_change::{ConfigChange, ConfigChangeOp, ReplyIfChosen, serving_nodes};
+use super::config_change::{ConfigChange, ConfigChangeOp, ConfigChangeReply, serving_nodes};
 use crate::{
     message::rpc::{AskStatus, RaiseDataDirVersion},
     runtime::{
@@ -73,7 +73,7 @@ fn required_nodes(cx: &Cx<'_>) -> BTreeSet<NodeId> {
 pub(super) fn plan_finalized_config(
     cx: &Cx<'_>,
     raised: &BTreeSet<NodeId>,
-) -> Result<(ClusterConfig, ReplyIfChosen), ErrorBody> {
+) -> Result<(ClusterConfig, ConfigChangeReply), ErrorBody> {
     let missing = cx
         .cluster
         .node_names(required_nodes(cx).difference(raised).copied());
@@ -88,7 +88,7 @@ pub(super) fn plan_finalized_config(
         .cluster
         .config
         .with_cluster_version(ClusterVersion::NEWEST);
-    Ok((config, ReplyIfChosen::Version))
+    Ok((config, ConfigChangeReply::Version))
 }
 
 impl FinalizeOp {

@@ -264,7 +264,7 @@ impl PaxosDriver {
         since + (proposal_stagger_delay(cx) + timeout_for_cluster_size(cx, delay)) <= cx.now.mono
     }
 
-    pub(super) const fn reset_proposal_stagger(&mut self) {
+    pub(super) const fn reset_proposal_delay(&mut self) {
         self.waiting_since = None;
     }
 
@@ -283,7 +283,7 @@ impl PaxosDriver {
 /// Sends the ballot's current Paxos message to the voters that have not responded to it.
 fn send_ballot(cx: &mut Cx<'_>, proposer: &Proposer) {
     let epoch = RingEpoch::new(proposer.epoch());
-    let Some((ballot, value, pending)) = proposer.ballot_request_to_resend() else {
+    let Some((ballot, value, pending)) = proposer.pending_ballot_request() else {
         return;
     };
     for node in pending {
@@ -305,11 +305,7 @@ fn send_ballot(cx: &mut Cx<'_>, proposer: &Proposer) {
 /// other voters to intersect every majority.
 fn votes_needed(cx: &Cx<'_>, voters: usize) -> usize {
     let majority = voters / 2 + 1;
-    let is_voter = cx
-        .cluster
-        .config
-        .member_data_dir_id(cx.cluster.me)
-        .is_some();
+    let is_voter = cx.cluster.config.voter_data_dir_id(cx.cluster.me).is_some();
     if is_voter && voters != 1 && cx.must_rebuild_local_data() {
         voters - majority + 1
     } else {

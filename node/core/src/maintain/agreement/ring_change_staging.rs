@@ -123,11 +123,7 @@ impl RingChangeStaging {
     }
 
     /// Confirms to the waiting node, if any, that the staged changes are on disk.
-    pub(crate) fn confirm_staged_changes_stored(
-        &self,
-        cx: &mut Cx<'_>,
-        waiter: StagedRingChangesWaiter,
-    ) {
+    pub(crate) fn ack_staged_changes(&self, cx: &mut Cx<'_>, waiter: StagedRingChangesWaiter) {
         if let StagedRingChangesWaiter::Peer(node, id) = waiter {
             cx.send_ring_message(node, id, RingMessage::StagedAck(self.staged_changes_hash()));
         }
@@ -171,7 +167,11 @@ fn plan_staged_changes(cx: &Cx<'_>, staged: &StagedChanges) -> Result<ChangePlan
         .config
         .abort_or_complete_change(|_| NodeUuid::ANY);
     let staged = staged.clone().rebased_to_epoch(stable.epoch);
-    ChangePlan::new(&stable, &staged, cx.cluster.catalogue.placements_by_name())
+    ChangePlan::new(
+        &stable,
+        &staged,
+        cx.cluster.catalogue.placements_by_bucket(),
+    )
 }
 
 /// True if a change may be part of removing lost nodes, which is allowed during another ring change. The

@@ -113,7 +113,7 @@ impl RingCommandHandler<'_> {
             );
             return Err(conflict_error(message));
         }
-        self.check_joiners_empty(cx, &plan)?;
+        self.check_new_nodes_empty(cx, &plan)?;
         self.check_all_on_new_ring(cx, &plan)?;
         let changes = self
             .staging
@@ -137,7 +137,7 @@ impl RingCommandHandler<'_> {
         if is_loss {
             catalogue.raise_strong_version_floors();
         }
-        let mut config = plan.config_that_begins_change(&stable, note, uuid);
+        let mut config = plan.into_moving_config(&stable, note, uuid);
         config.epoch = epoch;
         if is_loss || !config.ring.placement_rules().is_empty() {
             config.buckets = catalogue.to_bytes().into();
@@ -212,7 +212,7 @@ impl RingCommandHandler<'_> {
 
     /// Rejects a plan unless every joining node has reported that it holds no data. A rejoining node
     /// quarantines the records that it has not handed off yet, and they may be the only copies.
-    fn check_joiners_empty(&self, cx: &Cx<'_>, plan: &ChangePlan) -> Result<(), ErrorBody> {
+    fn check_new_nodes_empty(&self, cx: &Cx<'_>, plan: &ChangePlan) -> Result<(), ErrorBody> {
         let old = &cx.cluster.ring;
         let reports = self.reports.reports_including_own(cx, self.own_progress);
         let is_empty = |node| match reports.get(&node) {

@@ -44,7 +44,7 @@ pub(super) fn estimate_partition_bytes(
 }
 
 /// Names the kinds of request that fail in this bucket without a write quorum.
-fn describe_write_quorum_requests(bucket: &BucketInfo) -> &'static str {
+fn affected_request_kinds(bucket: &BucketInfo) -> &'static str {
     if mode::bucket_rules(bucket).uses_consensus() {
         "reads and writes"
     } else {
@@ -282,7 +282,7 @@ impl PlanWarningInputs<'_> {
             });
             let short = short.count();
             if short != 0 {
-                let affected = describe_write_quorum_requests(bucket);
+                let affected = affected_request_kinds(bucket);
                 let name = &bucket.name;
                 warnings.push(format!(
                     "{affected} of bucket {name} fail in {short} partitions while data moves: they \

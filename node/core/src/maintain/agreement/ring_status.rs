@@ -26,7 +26,7 @@ pub(crate) fn ring_status(
 ) -> RingStatus {
     let config = &cx.cluster.config;
     let reports = peers.reports_including_own(cx, own);
-    let mut nodes = config.members_of_both_rings();
+    let mut nodes = config.members_of_either_ring();
     // Leave out a node that has left the ring and reported that it holds no data: it may be
     // switched off, and nothing waits for it.
     let is_gone = |node| !is_ring_member(config, node) && peers.is_empty_nonmember(node);

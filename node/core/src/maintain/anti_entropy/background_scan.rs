@@ -107,7 +107,7 @@ impl AntiEntropy {
         let now = cx.now.mono;
         if begin {
             if self.scrub.request_pass(now) {
-                self.forest.move_hash_audit_to_token(0);
+                self.forest.seek_audit_to_token(0);
             }
             self.scan_paused_until = now;
         }

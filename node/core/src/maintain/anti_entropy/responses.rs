@@ -29,11 +29,11 @@ use crate::{
 pub(super) struct PendingResponse {
     pub(super) from: NodeId,
     pub(super) rpc: RpcId,
-    work: ResponseWorkInProgress,
+    work: PendingResponseState,
 }
 
 #[derive(Debug)]
-enum ResponseWorkInProgress {
+enum PendingResponseState {
     Leaves {
         io_id: IoId,
         scan: Box<LeafScan>,
@@ -117,7 +117,7 @@ impl PendingResponse {
         Some(Self {
             from,
             rpc,
-            work: ResponseWorkInProgress::Leaves {
+            work: PendingResponseState::Leaves {
                 io_id,
                 scan: Box::new(scan),
             },
@@ -132,7 +132,7 @@ impl PendingResponse {
         mut record_keys: Vec<RecordKey>,
     ) -> Self {
         record_keys.truncate(BatchLimits::CROSS_SITE_LIMITS.batch_keys);
-        let work = ResponseWorkInProgress::Pull {
+        let work = PendingResponseState::Pull {
             unread: record_keys.into_iter(),
             pending_reads: 0,
             bytes_left: batch_limits(cx.cluster, from).batch_bytes,
@@ -145,7 +145,7 @@ impl PendingResponse {
     pub(super) fn start_push_response(from: NodeId, rpc: RpcId, records: Vec<SentRecord>) -> Self {
         let mut merger = RecordMerger::default();
         merger.waiting = records.into();
-        let work = ResponseWorkInProgress::Push(merger);
+        let work = PendingResponseState::Push(merger);
         Self { from, rpc, work }
     }
 
@@ -157,7 +157,7 @@ impl PendingResponse {
         gc_epoch: GcEpoch,
     ) {
         match &mut self.work {
-            ResponseWorkInProgress::Pull {
+            PendingResponseState::Pull {
                 pending_reads,
                 bytes_left,
                 records,
@@ -191,10 +191,10 @@ impl PendingResponse {
                     *bytes_left = 0;
                 }
             }
-            ResponseWorkInProgress::Push(merger) => {
+            PendingResponseState::Push(merger) => {
                 merger.on_job_done(&done);
             }
-            ResponseWorkInProgress::Leaves { .. } => {}
+            PendingResponseState::Leaves { .. } => {}
         }
     }
 
@@ -208,7 +208,7 @@ impl PendingResponse {
         items: ScanResult<'_>,
         more: bool,
     ) -> Option<bool> {
-        let ResponseWorkInProgress::Leaves { io_id: own, scan } = &mut self.work else {
+        let PendingResponseState::Leaves { io_id: own, scan } = &mut self.work else {
             return None;
         };
         if *own != io_id {
@@ -235,8 +235,8 @@ impl PendingResponse {
     /// Submits the next batch of jobs for `task` once the previous batch ends. Returns true when finished.
     pub(super) fn advance(&mut self, cx: &mut Cx<'_>, task: u64) -> bool {
         match &mut self.work {
-            ResponseWorkInProgress::Leaves { .. } => false,
-            ResponseWorkInProgress::Pull {
+            PendingResponseState::Leaves { .. } => false,
+            PendingResponseState::Pull {
                 unread,
                 pending_reads,
                 bytes_left,
@@ -256,7 +256,7 @@ impl PendingResponse {
                 }
                 *pending_reads == 0
             }
-            ResponseWorkInProgress::Push(merger) => {
+            PendingResponseState::Push(merger) => {
                 merger.submit_next_batch(cx, self.from, task);
                 merger.is_idle()
             }
@@ -265,9 +265,9 @@ impl PendingResponse {
 
     pub(super) fn into_message(self) -> TreeMessage {
         match self.work {
-            ResponseWorkInProgress::Leaves { scan, .. } => leaf_scan_reply(*scan),
-            ResponseWorkInProgress::Pull { records, .. } => TreeMessage::Pulled { records },
-            ResponseWorkInProgress::Push(RecordMerger { failed, .. }) => {
+            PendingResponseState::Leaves { scan, .. } => leaf_scan_reply(*scan),
+            PendingResponseState::Pull { records, .. } => TreeMessage::Pulled { records },
+            PendingResponseState::Push(RecordMerger { failed, .. }) => {
                 TreeMessage::Pushed { failed }
             }
         }

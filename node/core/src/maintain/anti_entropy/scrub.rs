@@ -142,7 +142,7 @@ impl Scrub {
     }
 
     /// Returns the token at which the scrub continues.
-    pub(crate) fn resume_ring_token(&self) -> u64 {
+    pub(crate) fn next_token_to_scrub(&self) -> u64 {
         self.pass.map_or(0, |pass| pass.next_token)
     }
 

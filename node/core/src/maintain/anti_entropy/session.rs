@@ -585,7 +585,7 @@ impl Session {
     }
 
     /// Counts a response's bytes, and throttles the session. Returns the peer's processing time.
-    fn count_response_and_throttle(
+    fn throttle_after_response(
         &mut self,
         cx: &mut Cx<'_>,
         request: &PendingRequest,
@@ -626,7 +626,7 @@ impl Session {
         response: TreeMessage,
     ) -> SessionStatus {
         if let Some(request) = self.exchange.remove_in_flight_request(id) {
-            self.count_response_and_throttle(cx, &request, &response);
+            self.throttle_after_response(cx, &request, &response);
             let handled = self
                 .exchange
                 .on_reply(cx, request, response, &mut self.stats);
@@ -635,7 +635,7 @@ impl Session {
         let Some(request) = self.request.take() else {
             return SessionStatus::InProgress;
         };
-        let took = self.count_response_and_throttle(cx, &request, &response);
+        let took = self.throttle_after_response(cx, &request, &response);
         if matches!(response, TreeMessage::Leaves { .. }) {
             self.resize_batches(took, first_attempt_timeout(cx, self.peer));
         }

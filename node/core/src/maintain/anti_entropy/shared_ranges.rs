@@ -14,13 +14,13 @@ use crate::{cluster::Cluster, message::anti_entropy::BatchLimits};
 
 /// Identifies one anti-entropy relationship: a peer, and the replica count (placement) of the compared
 /// buckets.
-pub(super) type PairKey = (NodeId, Placement);
+pub(super) type PeerPlacement = (NodeId, Placement);
 
 /// For each peer and each replica count (placement), the token ranges that this node and the peer both own.
 #[derive(Debug, Default)]
 pub(super) struct SharedRanges {
     inputs: Option<(RingEpoch, Depth, Vec<Placement>)>,
-    spans_by_pair: BTreeMap<PairKey, Vec<LeafRange>>,
+    spans_by_pair: BTreeMap<PeerPlacement, Vec<LeafRange>>,
 }
 
 impl SharedRanges {
@@ -46,12 +46,12 @@ impl SharedRanges {
         true
     }
 
-    pub(super) fn peer_placement_pairs(&self) -> impl Iterator<Item = PairKey> + '_ {
+    pub(super) fn peer_placement_pairs(&self) -> impl Iterator<Item = PeerPlacement> + '_ {
         self.spans_by_pair.keys().copied()
     }
 
     /// Returns the Merkle leaves to compare with a peer. Empty if the two nodes share no partition.
-    pub(super) fn shared_leaves(&self, pair: PairKey) -> &[LeafRange] {
+    pub(super) fn shared_leaves(&self, pair: PeerPlacement) -> &[LeafRange] {
         self.spans_by_pair.get(&pair).map_or(&[], Vec::as_slice)
     }
 }

@@ -7,7 +7,7 @@ use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 use quorate_wire::SiteLag;
 
-use super::{AntiEntropy, PeerSyncState, shared_ranges::PairKey};
+use super::{AntiEntropy, PeerSyncState, shared_ranges::PeerPlacement};
 use crate::{
     cluster::Cluster,
     message::{
@@ -18,7 +18,7 @@ use crate::{
 };
 
 impl AntiEntropy {
-    pub(super) fn on_roots_request(
+    pub(super) fn on_merkle_roots_request(
         &mut self,
         cx: &mut Cx<'_>,
         from: NodeId,
@@ -46,7 +46,7 @@ impl AntiEntropy {
 
     /// The state of synchronisation with each peer.
     pub(crate) fn peer_sync_reports(&self, me: NodeId, now: Instant) -> Vec<PeerSyncReport> {
-        let report = |((peer, placement), pair): (&PairKey, &PeerSyncState)| {
+        let report = |((peer, placement), pair): (&PeerPlacement, &PeerSyncState)| {
             let shared = self.shared_ranges.shared_leaves((*peer, *placement));
             let trie = self.forest.trie(*placement);
             let ago = |agreed| u64::try_from(now.since(agreed).as_millis()).unwrap_or(u64::MAX);
@@ -70,7 +70,7 @@ impl AntiEntropy {
 
     /// Records that a peer in another site has compared its Merkle tree with ours, and found them equal.
     /// Both sites track this, so that each can report its lag during a network partition.
-    pub(super) fn record_peer_in_sync(&mut self, cx: &Cx<'_>, pair: PairKey, ms_ago: u64) {
+    pub(super) fn record_peer_in_sync(&mut self, cx: &Cx<'_>, pair: PeerPlacement, ms_ago: u64) {
         let age = Duration::from_millis(ms_ago) + cx.cluster.gossip.round_trip(pair.0);
         let uptime = cx.now.mono.since(cx.cluster.started_at);
         if let (Some(pair), Some(after_start)) =

@@ -29,7 +29,7 @@ use crate::{
 pub(crate) struct DirectoryTrustState {
     pub(super) registration: PeerRegistration,
     pub(super) quarantine: QuarantineProgress,
-    pub(super) quarantine_count: QuarantineCountingState,
+    pub(super) quarantine_count: QuarantineCounter,
     /// The epoch of a cluster configuration that is being written to disk, if adopting it will raise all of
     /// this node's GC epochs.
     pub(super) pending_gc_raise: Option<RingEpoch>,
@@ -40,7 +40,7 @@ impl DirectoryTrustState {
         Self {
             registration: PeerRegistration::new(identity, IncarnationTable::default(), now),
             quarantine: QuarantineProgress::new(now),
-            quarantine_count: QuarantineCountingState::new(),
+            quarantine_count: QuarantineCounter::new(),
             pending_gc_raise: None,
         }
     }
@@ -191,7 +191,7 @@ impl PeerRegistration {
 }
 
 /// A delay that stands for "no timeout".
-pub(crate) const NO_TIMEOUT: Duration = Duration::from_hours(24 * 365);
+pub(crate) const FAR_FUTURE_DELAY: Duration = Duration::from_hours(24 * 365);
 
 #[derive(Debug)]
 pub(crate) enum QuarantineStep {
@@ -236,7 +236,7 @@ impl QuarantineProgress {
         Self {
             active: None,
             records: 0,
-            retry_at: now + NO_TIMEOUT,
+            retry_at: now + FAR_FUTURE_DELAY,
         }
     }
 
@@ -286,7 +286,7 @@ pub(crate) struct QuarantineRedundancyCheck {
 
 /// The reads of quarantined records in progress, and the last count of these records.
 #[derive(Debug, Default)]
-pub(crate) struct QuarantineCountingState {
+pub(crate) struct QuarantineCounter {
     /// The scan of the count in progress.
     pub(super) scan: Option<(IoId, QuarantineScanPurpose)>,
     /// The number and total bytes of quarantined records, as of the last count.
@@ -298,7 +298,7 @@ pub(crate) struct QuarantineCountingState {
     pub(super) replica_counter: u64,
 }
 
-impl QuarantineCountingState {
+impl QuarantineCounter {
     /// Returns a state in which a first count of the quarantined records is due.
     pub(crate) fn new() -> Self {
         Self {

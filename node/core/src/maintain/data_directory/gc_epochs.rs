@@ -70,7 +70,7 @@ impl DirectoryTrustState {
         let own = newly_declares_data_lost(&cx.cluster.config, after, Some(cx.cluster.me));
         let is_current = self.is_accepted() && !cx.replica.gc_epochs.has_left_ring();
         if own || (is_current && newly_declares_data_lost(&cx.cluster.config, after, None)) {
-            let record = cx.replica.gc_epochs.prepare_raise_all(after.epoch);
+            let record = cx.replica.gc_epochs.prepare_raise_all_epochs(after.epoch);
             writes.push(Write::put_meta(META_GC_EPOCHS_KEY, record));
             self.pending_gc_raise = Some(after.epoch);
         }
@@ -95,7 +95,7 @@ impl DirectoryTrustState {
         if newly_declares_data_lost(before, after, None)
             && let Some(epoch) = self.pending_gc_raise.take()
         {
-            return cx.replica.gc_epochs.commit_raise_all(epoch);
+            return cx.replica.gc_epochs.commit_raise_all_epochs(epoch);
         }
         Vec::new()
     }
@@ -152,7 +152,7 @@ pub(crate) fn clear_left_ring_flag(cx: &mut Cx<'_>) {
 /// Marks this node again as holding records from its previous ring membership, because the disk was
 /// too full for [`clear_left_ring_flag`] to clear that mark. The next progress report retries. If the mark
 /// stayed on disk, a node that rejoins the ring would quarantine its new records after a restart.
-pub(crate) fn undo_clearing_left_ring_flag(cx: &mut Cx<'_>, left: RingEpoch) {
+pub(crate) fn restore_left_ring_flag(cx: &mut Cx<'_>, left: RingEpoch) {
     if !is_ring_member(&cx.cluster.config, cx.cluster.me) {
         cx.replica.gc_epochs.mark_left_ring(left);
     }

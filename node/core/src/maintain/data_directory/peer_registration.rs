@@ -87,7 +87,7 @@ impl PeerRegistration {
 
 impl DirectoryTrustState {
     /// Decodes the stored table of the members' data directories, by which this node detects their rollbacks.
-    pub(crate) fn decode_peer_incarnations(&mut self, incarnation_table: &[u8]) {
+    pub(crate) fn restore_peer_incarnations(&mut self, incarnation_table: &[u8]) {
         self.registration.incarnation_table = IncarnationTable::from_bytes(incarnation_table);
     }
 
@@ -107,7 +107,7 @@ impl DirectoryTrustState {
         self.registration
             .incarnation_table
             .retain(|node| cx.cluster.is_known_node(node));
-        self.accept_if_enough_confirmations(cx);
+        self.update_registration_state(cx);
         let mut others = Self::other_members(cx);
         let missing = others.iter().filter(|node| {
             !self.registration.confirmed_by.contains(node) || self.should_poll_readiness(cx, **node)
@@ -136,15 +136,15 @@ impl DirectoryTrustState {
 
     /// Schedules the next registration timeout soon, as long as the cluster configuration does not
     /// list the UUID of this node's data directory.
-    pub(crate) fn recheck_while_uuid_unlisted(&mut self, cx: &Cx<'_>) {
-        let named = cx.cluster.config.member_data_dir_id(cx.cluster.me);
+    pub(crate) fn announce_soon_if_unlisted(&mut self, cx: &Cx<'_>) {
+        let named = cx.cluster.config.voter_data_dir_id(cx.cluster.me);
         if cx.must_rebuild_local_data() || named == Some(NodeUuid::ANY) {
-            self.register_soon(cx);
+            self.announce_soon(cx);
         }
     }
 
     /// Brings the next registration timeout forward.
-    pub(crate) fn register_soon(&mut self, cx: &Cx<'_>) {
+    pub(crate) fn announce_soon(&mut self, cx: &Cx<'_>) {
         let soon = cx.now.mono + RESEND_INTERVAL;
         self.registration.next_announce_at = self.registration.next_announce_at.min(soon);
     }
@@ -172,7 +172,7 @@ impl DirectoryTrustState {
 
     /// All other members of the ring, including those that are joining or leaving it.
     fn other_members(cx: &Cx<'_>) -> Vec<NodeId> {
-        let mut others = cx.cluster.config.members_of_both_rings();
+        let mut others = cx.cluster.config.members_of_either_ring();
         others.retain(|node| *node != cx.cluster.me);
         others
     }
@@ -337,7 +337,7 @@ impl DirectoryTrustState {
         }
         // The check iterates over all members, so a large cluster defers it to the next announcement round.
         if !cx.cluster.is_too_large_for_broadcast() {
-            self.accept_if_enough_confirmations(cx);
+            self.update_registration_state(cx);
         }
     }
 
@@ -345,14 +345,14 @@ impl DirectoryTrustState {
     /// configuration lists no directory UUID for this node yet, the current directory may be an
     /// empty replacement, so the node is rebuilt.
     fn on_directory_mismatch(&mut self, cx: &mut Cx<'_>) {
-        let named = cx.cluster.config.member_data_dir_id(cx.cluster.me);
+        let named = cx.cluster.config.voter_data_dir_id(cx.cluster.me);
         if named == Some(NodeUuid::ANY) && !cx.replica.identity().rebuilding {
             self.set_rebuilding(cx, true);
         }
     }
 
     /// Decides whether enough members have confirmed that this node's data directory is no copy or rollback.
-    pub(crate) fn accept_if_enough_confirmations(&mut self, cx: &mut Cx<'_>) {
+    pub(crate) fn update_registration_state(&mut self, cx: &mut Cx<'_>) {
         let others = Self::other_members(cx);
         let registration = &self.registration;
         let has_confirmed = |node: &&NodeId| registration.confirmed_by.contains(node);
@@ -372,10 +372,10 @@ impl DirectoryTrustState {
         let accepts = registration.is_accepted() || (majority && current && (all || waited));
         // A directory that the configuration does not name may be an empty replacement.
         let is_named =
-            cx.cluster.config.member_data_dir_id(cx.cluster.me) == Some(cx.replica.identity().uuid);
+            cx.cluster.config.voter_data_dir_id(cx.cluster.me) == Some(cx.replica.identity().uuid);
         let in_site = cx
             .cluster
-            .is_majority_of_site(|node| node == cx.cluster.me || has_confirmed(&&node));
+            .has_local_site_majority(|node| node == cx.cluster.me || has_confirmed(&&node));
         let accepts_in_site = in_site && is_named && current && (all || waited);
         let may_allocate_dots =
             others.is_empty() || PeerRegistration::majority_size(others.len()) <= confirmed;
@@ -402,7 +402,7 @@ impl DirectoryTrustState {
         // If the configuration does not list this data directory's UUID, the directory may be an empty
         // replacement for a lost one. The node must then not serve while it is cut off from the members.
         let uuid = cx.replica.identity().uuid;
-        let is_named = cx.cluster.config.member_data_dir_id(cx.cluster.me) == Some(uuid);
+        let is_named = cx.cluster.config.voter_data_dir_id(cx.cluster.me) == Some(uuid);
         let waited = self.registration.started_at + cx.limits.registration_wait <= cx.now.mono;
         let lifecycle = if quarantined {
             Lifecycle::Quarantining
@@ -493,7 +493,7 @@ impl DirectoryTrustState {
             && let State::ChangingUuid { unstored } = &mut self.registration.state
         {
             *unstored = Some(Box::new(identity));
-            self.register_soon(cx);
+            self.announce_soon(cx);
         }
     }
 
@@ -513,7 +513,7 @@ impl DirectoryTrustState {
 
     /// Checks the registration again, because a new cluster configuration may have other members.
     pub(crate) fn on_config_adopted(&mut self, cx: &mut Cx<'_>) {
-        self.accept_if_enough_confirmations(cx);
-        self.register_soon(cx);
+        self.update_registration_state(cx);
+        self.announce_soon(cx);
     }
 }

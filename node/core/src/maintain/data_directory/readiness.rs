@@ -21,7 +21,7 @@ impl DirectoryTrustState {
         let wait = cx.limits.registration_wait;
         let waited = |wait| self.registration.started_at + wait <= cx.now.mono;
         let is_bootstrapping =
-            cx.cluster.config.member_data_dir_id(cx.cluster.me) == Some(NodeUuid::ANY);
+            cx.cluster.config.voter_data_dir_id(cx.cluster.me) == Some(NodeUuid::ANY);
         let is_registered =
             self.registration.may_serve() && (!is_bootstrapping || cx.must_rebuild_local_data());
         let registration = &self.registration;
@@ -48,7 +48,7 @@ impl DirectoryTrustState {
             }
         };
         let counted = members.iter().filter(|member| counts(member.id));
-        members.len() < 2 * counted.count() || cx.cluster.is_majority_of_site(counts)
+        members.len() < 2 * counted.count() || cx.cluster.has_local_site_majority(counts)
     }
 
     /// Returns true if this node should ask `node` again: this node is not ready, and `node` last

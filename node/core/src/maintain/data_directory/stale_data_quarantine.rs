@@ -27,7 +27,7 @@ use crate::{
         outbox::{AfterPersistAction, ScanPurpose},
     },
     maintain::data_directory::directory_state::{
-        DirectoryTrustState, NO_TIMEOUT, QuarantineScanPosition, QuarantineStep,
+        DirectoryTrustState, FAR_FUTURE_DELAY, QuarantineScanPosition, QuarantineStep,
     },
     message::{Message, hint::HintMessage, range_read::RangeReadPurpose},
     model::key::next_store_key,
@@ -103,7 +103,7 @@ impl DirectoryTrustState {
     pub(crate) fn on_quarantine_timeout(&mut self, cx: &mut Cx<'_>) {
         self.count_quarantined(cx);
         if self.quarantine.retry_at <= cx.now.mono {
-            self.quarantine.retry_at = cx.now.mono + NO_TIMEOUT;
+            self.quarantine.retry_at = cx.now.mono + FAR_FUTURE_DELAY;
             if let Some((reason, QuarantineStep::StoringMarker)) = &self.quarantine.active {
                 let begin = stale_record_quarantine::put_in_progress_marker(*reason);
                 cx.out
@@ -116,7 +116,7 @@ impl DirectoryTrustState {
     /// Reads the first page of records to quarantine, once the replica has no jobs in progress.
     pub(crate) fn continue_quarantine(&mut self, cx: &mut Cx<'_>) {
         if let Some((_, step @ QuarantineStep::AwaitingJobs)) = &mut self.quarantine.active
-            && cx.replica.active_key_count_and_bytes() == (0, 0)
+            && cx.replica.active_keys_and_write_bytes() == (0, 0)
         {
             *step = QuarantineStep::ReadDue(QuarantineScanPosition::whole_table(Table::Objects));
             self.scan_records_to_quarantine(cx);

@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// Returns the cleanup that a record needs, and when. A plain value without a TTL needs none.
-pub(super) fn cleanup_needed_by_record(
+pub(super) fn cleanup_tasks_for_record(
     cluster: &Cluster,
     key: &RecordKey,
     local_state: &LocalRecord,
@@ -42,7 +42,7 @@ pub(super) fn cleanup_needed_by_record(
         }
         RecordCompactionKind::CompactCounter(counter) => {
             counter.may_need_compaction()
-                && counter.has_compactable_part(&gc::owner_data_directories(cluster, key))
+                && counter.has_compaction_work(&gc::owner_data_directories(cluster, key))
         }
     };
     if can_shrink {
@@ -65,7 +65,7 @@ pub(super) fn due_cutoff_second(cx: &Cx<'_>, kind: ScheduledTaskKind) -> u64 {
 }
 
 /// True if this node acts on a row that is due. Otherwise another owner's work will delete the row.
-pub(super) fn is_cleanup_this_nodes_job(
+pub(super) fn is_responsible_for_cleanup(
     cluster: &Cluster,
     kind: ScheduledTaskKind,
     key: &RecordKey,

@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use xxhash_rust::xxh3::Xxh3;
 
-use super::cleanup_rules::cleanup_needed_by_record;
+use super::cleanup_rules::cleanup_tasks_for_record;
 use crate::{
     cluster::Cluster,
     model::key::next_store_key,
@@ -109,7 +109,7 @@ impl Backfill {
                 cx.cluster.catalogue.counter_buckets().map(Some).collect()
             };
             let from = Bytes::new();
-            return Some(self.write_rows_step(
+            return Some(self.backfill_write_step(
                 vec![backfill_state_meta_write(self.current)],
                 UnscannedRange { buckets, from },
             ));
@@ -144,7 +144,7 @@ impl Backfill {
         for (store_key, value) in page {
             if let Some(key) = RecordKey::parse(store_key) {
                 let pending =
-                    cleanup_needed_by_record(cx.cluster, &key, &LocalRecord::decode(&key, value));
+                    cleanup_tasks_for_record(cx.cluster, &key, &LocalRecord::decode(&key, value));
                 batch.extend(
                     pending
                         .iter()
@@ -158,10 +158,10 @@ impl Backfill {
             remaining.buckets.pop();
             remaining.from = Bytes::new();
         }
-        self.write_rows_step(batch, remaining)
+        self.backfill_write_step(batch, remaining)
     }
 
-    fn write_rows_step(
+    fn backfill_write_step(
         &mut self,
         mut batch: Vec<Write>,
         remaining: UnscannedRange,

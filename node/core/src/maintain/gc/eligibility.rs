@@ -40,7 +40,7 @@ pub(crate) fn has_prunable_version_vector(limits: &Limits, state: &VersionSet) -
 pub(crate) fn owner_data_directories(cluster: &Cluster, key: &RecordKey) -> Vec<NodeUuid> {
     let owners = cluster.owners(key).into_iter();
     owners
-        .filter_map(|owner| cluster.config.member_data_dir_id(owner))
+        .filter_map(|owner| cluster.config.voter_data_dir_id(owner))
         .collect()
 }
 
@@ -60,7 +60,7 @@ pub(crate) fn gc_action_to_propose(
             cx.cluster_time_ms()?;
             let base = counter.propose_compaction(&directories, tombstone_cutoff_ms(cx)?)?;
             Some((
-                counter.compacted_part_hash(&base)?,
+                counter.compaction_input_hash(&base)?,
                 GcAction::CompactCounter(Box::new(base)),
             ))
         }

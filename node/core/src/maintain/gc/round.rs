@@ -310,7 +310,7 @@ impl TombstoneGcInitiator {
             let network_time = cx.cluster.gossip.longest_member_rtt() * 3;
             let mut pause = cx
                 .governor
-                .pause_without_accounting(took.saturating_sub(network_time));
+                .pause_for_step_duration(took.saturating_sub(network_time));
             // Throttle less during a backlog: clients are deleting faster than tombstones are purged.
             if self.candidates.is_over_half_full() {
                 pause = pause.min(took * 3);

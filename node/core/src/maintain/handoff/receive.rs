@@ -65,7 +65,7 @@ pub(crate) fn begin(
     if running.len() >= CONCURRENT_BATCHES_MAX {
         op.reject_all(Limit::StoreQueueBytes);
     } else {
-        cx.batch_replica_jobs(|cx| op.read_records_sent_as_hash(cx));
+        cx.batch_replica_jobs(|cx| op.read_hash_only_records(cx));
     }
     if op.advance(cx) != Flow::Finished {
         operations.register(op.handle, op);
@@ -89,7 +89,7 @@ struct ReceiveHandoffOp {
 }
 
 impl ReceiveHandoffOp {
-    fn read_records_sent_as_hash(&mut self, cx: &mut Cx<'_>) {
+    fn read_hash_only_records(&mut self, cx: &mut Cx<'_>) {
         for (number, sent) in (0..).zip(&self.records) {
             if sent.hash.is_some() {
                 cx.submit_replica_job_for(
@@ -115,7 +115,7 @@ impl ReceiveHandoffOp {
         }
         let reply = HandoffReceipt {
             verdicts: std::mem::take(&mut self.verdicts),
-            time_share: cx.governor.grant_share_to_peer(),
+            time_share: cx.governor.grant_background_share(),
         };
         cx.out.send(
             self.sender,

@@ -273,7 +273,7 @@ fn hint_lookup_returns_all_hints_of_key() {
 fn low_disk_accepts_only_delete_hints() {
     let mut fixture = Fixture::new(5);
     let key = fixture.key_by_ownership(false);
-    fixture.node.handle_host_status(HostStatus {
+    fixture.node.update_host_status(HostStatus {
         disk_low: true,
         ..HostStatus::default()
     });

@@ -212,11 +212,11 @@ impl LostRangeRefill {
         // A range without another replica counts as lost immediately, even during a ring change.
         let lost = union(cluster, &self.lost, &gaps_without_other_replica(cluster));
         self.lost = difference(cluster, &lost, &self.refilled);
-        self.apply_loss_to_local_replica(cx, &lost);
+        self.set_replica_lost_ranges(cx, &lost);
     }
 
     /// Lets the replica accept writes in `unrecoverable`, and vote in the gaps that are known to be covered.
-    fn apply_loss_to_local_replica(&self, cx: &mut Cx<'_>, unrecoverable: &[Gap]) {
+    fn set_replica_lost_ranges(&self, cx: &mut Cx<'_>, unrecoverable: &[Gap]) {
         cx.replica
             .set_unrecoverable_ranges(without_strong_buckets(cx.cluster, unrecoverable));
         let uncertain = self.uncovered.as_ref().unwrap_or(&cx.cluster.gaps);
@@ -282,7 +282,7 @@ impl LostRangeRefill {
         }
         if !uncovered.is_empty() && !coverage.is_any_source_starting_up() {
             self.lost = union(cluster, &self.lost, &uncovered);
-            self.apply_loss_to_local_replica(cx, &self.lost);
+            self.set_replica_lost_ranges(cx, &self.lost);
         }
         queue.on_source_losses_recorded(reason);
     }
@@ -341,7 +341,7 @@ impl LostRangeRefill {
         let fenced = union(cluster, &self.accepted_loss, &alone);
         let lost = without_strong_buckets(cluster, &[&self.lost, formerly_lost].concat());
         let ranges = union(cluster, &lost, &fenced);
-        self.apply_loss_to_local_replica(cx, &ranges);
+        self.set_replica_lost_ranges(cx, &ranges);
         let covered = difference(cluster, &cluster.gaps, &[&self.lost[..], &ranges].concat());
         let to_recover = filter_gaps(cluster, &covered, &[], |bucket, token| {
             is_strong_bucket(cluster, Some(bucket))

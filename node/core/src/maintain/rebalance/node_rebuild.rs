@@ -47,7 +47,7 @@ pub(crate) fn drive_rebuild(
         return;
     }
     let me = cx.cluster.me;
-    let Some(configured) = config.member_data_dir_id(me) else {
+    let Some(configured) = config.voter_data_dir_id(me) else {
         return;
     };
     let identity = *cx.replica.identity();
@@ -80,7 +80,7 @@ pub(crate) fn drive_rebuild(
             config.with_suspended_members(&[me], note),
         ))
     } else {
-        config_with_initial_uuids(cx, agreement, directory)
+        config_with_data_dir_uuids(cx, agreement, directory)
     };
     if let Some(next) = next
         && !agreement.is_proposing()
@@ -90,7 +90,7 @@ pub(crate) fn drive_rebuild(
 }
 
 /// Returns the configuration that names the data directories of a new cluster, once this node may propose it.
-fn config_with_initial_uuids(
+fn config_with_data_dir_uuids(
     cx: &Cx<'_>,
     agreement: &mut ConfigAgreement,
     directory: &DirectoryTrustState,

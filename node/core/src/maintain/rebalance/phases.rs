@@ -31,7 +31,7 @@ pub(crate) fn propose_next_phase(
     }
     let replaced = joiners_with_new_directory(cx, reports);
     if replaced.is_empty() && !is_phase_done(cx, reports, transfers) {
-        return agreement.reset_proposal_stagger();
+        return agreement.reset_proposal_delay();
     }
     if !agreement.is_turn_to_propose(cx, Duration::ZERO) {
         return;
@@ -77,7 +77,7 @@ fn joiners_with_new_directory(cx: &Cx<'_>, reports: &ProgressReports) -> Vec<Con
     let config = &cx.cluster.config;
     let all = config.joining_or_leaving.iter();
     let joining = all.filter(|named| {
-        config.phase == Phase::Moving && config.member_data_dir_id(named.node).is_none()
+        config.phase == Phase::Moving && config.voter_data_dir_id(named.node).is_none()
     });
     let replaced = |named: &ConfigVoter| {
         let uuid = if named.node == cx.cluster.me {

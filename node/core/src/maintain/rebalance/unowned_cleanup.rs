@@ -343,5 +343,5 @@ fn is_unowned(cx: &Cx<'_>, key: &RecordKey) -> bool {
 fn has_pending_unowned_write(cx: &Cx<'_>, operations: &mut Operations) -> bool {
     let is_foreign = |copy: &Location| !copy.is_hint() && !cx.cluster.is_owned_here(&copy.key);
     put::has_pending_unowned_write(operations, cx.cluster.me)
-        || cx.replica.locations_with_pending_jobs().any(is_foreign)
+        || cx.replica.records_with_pending_jobs().any(is_foreign)
 }

@@ -147,7 +147,7 @@ impl ProgressPoller {
 /// Returns the other live members. Empty in a small cluster, where members report without being polled.
 fn polled_members(cx: &Cx<'_>) -> Vec<NodeId> {
     let cluster = cx.cluster;
-    let mut members = cluster.config.members_of_both_rings();
+    let mut members = cluster.config.members_of_either_ring();
     members.retain(|node| {
         !cluster.gossip.is_full_mesh() && *node != cluster.me && cluster.is_up(*node)
     });

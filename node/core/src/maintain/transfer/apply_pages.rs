@@ -50,7 +50,7 @@ pub(super) enum PageApplyStatus {
 
 /// The second stage of a transfer: merges the fetched pages into the local replica.
 #[derive(Debug)]
-pub(super) struct FetchedPageApplier {
+pub(super) struct PageApplier {
     /// The operation that is notified when each job ends.
     handle: OpHandle,
     source: NodeId,
@@ -66,7 +66,7 @@ pub(super) struct FetchedPageApplier {
     pub(super) failure: Option<StallCause>,
 }
 
-impl FetchedPageApplier {
+impl PageApplier {
     pub(super) fn new(cx: &Cx<'_>, handle: OpHandle, source: NodeId) -> Self {
         Self {
             handle,

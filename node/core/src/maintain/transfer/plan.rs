@@ -69,7 +69,7 @@ pub(crate) fn ring_change_transfers(
     else {
         return transfers;
     };
-    for (first, last) in ranges_split_by_both_rings(old, &config.ring) {
+    for (first, last) in partition_intersections(old, &config.ring) {
         let token = Token::new(first);
         let mut sources = Vec::new();
         for &placement in placements {
@@ -103,7 +103,7 @@ pub(crate) fn ring_change_transfers(
 }
 
 /// Returns the first and last token of each range that lies within one partition of both rings.
-fn ranges_split_by_both_rings(old: &Ring, new: &Ring) -> impl Iterator<Item = (u64, u64)> {
+fn partition_intersections(old: &Ring, new: &Ring) -> impl Iterator<Item = (u64, u64)> {
     let finer = std::cmp::max_by_key(old.partitions(), new.partitions(), |all| all.count());
     (0..finer.count()).map(move |number| finer.token_range(Partition(number)).into_inner())
 }
@@ -133,7 +133,7 @@ pub(crate) fn ring_change_participants(
         return nodes;
     }
     nodes.retain(|node| old.member(*node).is_none() || new.member(*node).is_none());
-    for token in ranges_split_by_both_rings(old, new).map(|(first, _)| Token::new(first)) {
+    for token in partition_intersections(old, new).map(|(first, _)| Token::new(first)) {
         for &placement in placements {
             let owners = new.owners(token, placement);
             if owners != old.owners(token, placement) {

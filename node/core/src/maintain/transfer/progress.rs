@@ -63,7 +63,7 @@ impl TransferPlan {
         let directory = |node| {
             cluster
                 .config
-                .data_dir_id_for_strong_keys(node)
+                .acceptor_data_dir_id(node)
                 .unwrap_or(NodeUuid::NONE)
         };
         let placements = cluster.catalogue.distinct_placements();

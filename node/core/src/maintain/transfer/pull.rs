@@ -17,7 +17,7 @@ use quorate_gossip::Instant;
 use quorate_ring::Token;
 
 use super::{
-    apply_pages::{FetchedPageApplier, PageApplyStatus, TransferPage},
+    apply_pages::{PageApplier, PageApplyStatus, TransferPage},
     page_fetcher::{PageFetcher, RETRY_DELAY},
     plan::{TokenRangePull, TransferReason},
 };
@@ -30,7 +30,7 @@ use crate::{
     replica::OpHandle,
     runtime::{
         context::Cx,
-        operation_table::{Flow, HeldGcEpochSlots, Input, Operation, OperationFlags},
+        operation_table::{Flow, Input, Operation, OperationFlags, WatchedGcSlots},
     },
     storage::{RecordKey, scan::StoreRange},
 };
@@ -66,7 +66,7 @@ pub(crate) struct PullOp {
     remaining: StoreRange,
     fetcher: PageFetcher,
     pages: VecDeque<TransferPage>,
-    merger: FetchedPageApplier,
+    merger: PageApplier,
     /// When to retry storing the first page's GC epochs; `None` unless they are being stored.
     gc_epoch_retry_at: Option<Instant>,
     next_timeout: Instant,
@@ -108,7 +108,7 @@ impl PullOp {
             next_timeout: fetcher.due_at,
             fetcher,
             pages: VecDeque::new(),
-            merger: FetchedPageApplier::new(cx, handle, range.source),
+            merger: PageApplier::new(cx, handle, range.source),
             gc_epoch_retry_at: None,
         }
     }
@@ -126,7 +126,7 @@ impl PullOp {
     /// Merges and fetches pages until both stages have to wait.
     fn advance(&mut self, cx: &mut Cx<'_>) -> Flow {
         let now = cx.now.mono;
-        self.store_pages(cx);
+        self.apply_fetched_pages(cx);
         self.next_timeout = self
             .gc_epoch_retry_at
             .unwrap_or(now + cx.limits.timeout_max);
@@ -147,7 +147,7 @@ impl PullOp {
         self.wait_for_next_timeout()
     }
 
-    fn store_pages(&mut self, cx: &mut Cx<'_>) {
+    fn apply_fetched_pages(&mut self, cx: &mut Cx<'_>) {
         while let Some(page) = self.pages.front_mut() {
             match self.merger.submit_next_slice(cx, page) {
                 PageApplyStatus::Pending => return,
@@ -228,7 +228,7 @@ impl Operation for PullOp {
 
     fn operation_flags(&self) -> OperationFlags {
         OperationFlags {
-            gc_slots: HeldGcEpochSlots::All,
+            gc_slots: WatchedGcSlots::All,
             ..OperationFlags::default()
         }
     }

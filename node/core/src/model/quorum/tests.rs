@@ -97,7 +97,7 @@ proptest! {
 
     #[test]
     fn quorum_overlaps_itself_iff_majority(quorum in any_quorum()) {
-        let quorum = quorum.for_read_ring();
+        let quorum = quorum.without_joint_owners();
         prop_assert_eq!(quorum.is_majority(), overlap(&quorum, &quorum));
     }
 

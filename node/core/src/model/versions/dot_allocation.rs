@@ -230,13 +230,13 @@ pub fn apply_client_write(
         vector,
         &write.context.vector,
     );
-    apply_write_with_actor_rule(rule, local, allocator, write)
+    apply_write_with_actor_choice(rule, local, allocator, write)
 }
 
 /// Applies a write to this node's state of the key, like [`apply_client_write`]. But here the caller decides
 /// whether the node takes a new actor: it does if `rule` is `Some`.
 #[must_use]
-pub fn apply_write_with_actor_rule(
+pub fn apply_write_with_actor_choice(
     rule: Option<NewActorReason>,
     local: Option<&VersionSet>,
     allocator: &mut DotAllocator,
@@ -336,7 +336,7 @@ pub fn merge_remote_state(
         vector,
         incoming.version_vector(),
     );
-    merge_with_actor_rule(rule, local, incoming, allocator)
+    merge_with_actor_choice(rule, local, incoming, allocator)
 }
 
 /// Merges a received state into this node's state, like [`merge_remote_state`], but the caller decides
@@ -350,7 +350,7 @@ pub fn merge_remote_state(
 ///
 /// If the merge has lowered the version vector, so that replaced versions could come back. No input
 /// causes that.
-pub fn merge_with_actor_rule(
+pub fn merge_with_actor_choice(
     rule: Option<NewActorReason>,
     local: Option<&VersionSet>,
     incoming: VersionSet,

@@ -82,7 +82,7 @@ impl VersionSet {
     }
 
     /// Returns the state to dispatch on: `self`, unless it has the default mode, as every empty state does.
-    pub(super) fn state_for_mode_dispatch<'a>(&'a self, other: &'a Self) -> &'a Self {
+    pub(super) fn state_with_known_mode<'a>(&'a self, other: &'a Self) -> &'a Self {
         if self.mode == ModeState::default() {
             other
         } else {
@@ -120,7 +120,7 @@ impl VersionSet {
     ///
     /// If one dot names two different versions. Then nothing has changed.
     pub fn merge(&mut self, other: &Self) -> Result<bool, DotCollision> {
-        match self.state_for_mode_dispatch(other).mode {
+        match self.state_with_known_mode(other).mode {
             ModeState::Siblings => self.merge_siblings(other),
             ModeState::Lww { .. } => self.merge_lww(other),
             ModeState::Counter(_) => Ok(self.merge_counter(other)),

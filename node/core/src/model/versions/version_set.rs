@@ -319,7 +319,7 @@ impl VersionSet {
     #[must_use]
     pub fn without_values(&self) -> Self {
         let mut stripped = self.clone();
-        if self.rules().has_derived_sibling() {
+        if self.rules().has_computed_value() {
             return stripped;
         }
         for (_, sibling) in &mut stripped.siblings {
@@ -338,7 +338,7 @@ impl VersionSet {
     /// If one dot names two different versions.
     pub fn merged_with_digest(&self, digest: &Self) -> Result<Option<Self>, DotCollision> {
         let mut other = digest.clone();
-        if other.rules().has_derived_sibling() {
+        if other.rules().has_computed_value() {
             other.merge(self)?;
             return Ok(Some(other));
         }
@@ -370,7 +370,7 @@ impl VersionSet {
     /// True if merging the other state would add nothing to this one, apart from operation ids.
     #[must_use]
     pub fn subsumes_state(&self, other: &Self) -> bool {
-        self.state_for_mode_dispatch(other)
+        self.state_with_known_mode(other)
             .rules()
             .subsumes_state(self, other)
     }
@@ -382,8 +382,8 @@ impl VersionSet {
 
     /// True if a replica that reports the version vector `merged` after merging this state has kept all
     /// of it.
-    pub(crate) fn is_covered_by_ack_vector(&self, merged: &VersionVector) -> bool {
-        self.rules().is_covered_by_ack_vector(self, merged)
+    pub(crate) fn is_confirmed_by_replica_ack(&self, merged: &VersionVector) -> bool {
+        self.rules().is_confirmed_by_replica_ack(self, merged)
     }
 
     /// Returns the state to show a client at `now_ms`, with the expired parts of a counter or document
@@ -391,7 +391,7 @@ impl VersionSet {
     #[must_use]
     pub fn state_visible_at(&self, now_ms: u64) -> Cow<'_, Self> {
         let mut state = Cow::Borrowed(self);
-        if self.rules().has_derived_sibling() && self.expires_at_ms().is_some_and(|at| at <= now_ms)
+        if self.rules().has_computed_value() && self.expires_at_ms().is_some_and(|at| at <= now_ms)
         {
             state.to_mut().expire(now_ms);
         }

@@ -16,7 +16,7 @@ use crate::{
 
 impl Cx<'_> {
     /// Responds to a peer's heartbeat with this node's wall clock.
-    pub(crate) fn send_wall_clock(&mut self, to: NodeId, id: RpcId) {
+    pub(crate) fn respond_to_heartbeat(&mut self, to: NodeId, id: RpcId) {
         let wall_ms = self.now.wall_ms;
         let response = self.cluster.heartbeats.build_response(id, wall_ms);
         self.out.send(to, TrafficClass::Gossip, response);
@@ -50,7 +50,7 @@ impl Cx<'_> {
         let members = self.cluster.ring.members().iter().map(|member| member.id);
         let others = members.filter(|node| *node != self.cluster.me);
         self.clock.set_ring_members(others.clone().collect());
-        let is_site_autonomous = self.cluster.is_majority_of_site(|_| true);
+        let is_site_autonomous = self.cluster.has_local_site_majority(|_| true);
         let in_site =
             others.filter(|node| is_site_autonomous && !self.cluster.is_in_remote_site(*node));
         self.clock.set_site_members(in_site.collect());

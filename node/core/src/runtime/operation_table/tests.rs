@@ -13,7 +13,7 @@ const MS: Duration = Duration::from_millis(1);
 struct CountingOp {
     wake: Instant,
     request: RequestId,
-    slots: HeldGcEpochSlots,
+    slots: WatchedGcSlots,
     inputs: u32,
 }
 
@@ -39,7 +39,7 @@ impl Operation for CountingOp {
 }
 
 /// Returns an operation that times out after 10 ms.
-fn counter(request: u64, slots: HeldGcEpochSlots) -> CountingOp {
+fn counter(request: u64, slots: WatchedGcSlots) -> CountingOp {
     CountingOp {
         wake: Instant::START + 10 * MS,
         request: RequestId(request),
@@ -52,7 +52,7 @@ const HANDLE: OpHandle = OpHandle(5);
 
 fn one_operation() -> (SharedState, Operations) {
     let mut operations = Operations::default();
-    operations.register(HANDLE, counter(0, HeldGcEpochSlots::None));
+    operations.register(HANDLE, counter(0, WatchedGcSlots::None));
     (shared_state(3), operations)
 }
 
@@ -87,10 +87,10 @@ fn gc_epoch_and_cancel_reach_only_affected_operations() {
     let cx = &mut shared.cx();
     let mut operations = Operations::default();
     for (number, slots) in (0..).zip([
-        HeldGcEpochSlots::None,
-        HeldGcEpochSlots::One(1),
-        HeldGcEpochSlots::One(2),
-        HeldGcEpochSlots::All,
+        WatchedGcSlots::None,
+        WatchedGcSlots::One(1),
+        WatchedGcSlots::One(2),
+        WatchedGcSlots::All,
     ]) {
         cx.spawn(OpHandle(number), counter(number, slots));
     }
@@ -111,7 +111,7 @@ fn config_change_and_timeouts_wake_waiters_in_batches() {
     let mut operations = Operations::default();
     let count = 3 * WAKE_BATCH_MAX as u64;
     for number in 0..count {
-        operations.register(OpHandle(number), counter(number, HeldGcEpochSlots::None));
+        operations.register(OpHandle(number), counter(number, WatchedGcSlots::None));
     }
     let inputs = |operations: &mut Operations| -> usize {
         (0..count)

@@ -200,7 +200,7 @@ fn client_versions(version_set: Option<&VersionSet>) -> Vec<Version> {
         return Vec::new();
     };
     // Show the value of a computed version, such as a counter's, because its dot identifies no write.
-    let with_value = set.rules().has_derived_sibling();
+    let with_value = set.rules().has_computed_value();
     set.siblings()
         .map(|(dot, sibling)| to_version_with_conflicts(set, dot, sibling, with_value))
         .collect()

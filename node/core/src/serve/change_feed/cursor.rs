@@ -161,7 +161,7 @@ impl FeedCursor {
     fn new(cluster: &Cluster, bucket: &Bucket, interest: WatchScope, from_now: bool) -> Self {
         let mut cursor = Self {
             interest,
-            incarnation: cluster.catalogue.random_cluster_id(),
+            incarnation: cluster.catalogue.cluster_incarnation(),
             last_forced_epoch: cluster.catalogue.last_forced_epoch(),
             feed_starts: bucket.info.feed_starts,
             has_unlogged_copies: bucket.info.feed_starts > 0
@@ -206,7 +206,7 @@ impl FeedCursor {
     ) -> Result<(), ErrorBody> {
         let config = &cluster.config;
         // Do these two checks first: this node may never reach such a cursor's epoch, so retries are futile.
-        if self.incarnation != cluster.catalogue.random_cluster_id() {
+        if self.incarnation != cluster.catalogue.cluster_incarnation() {
             return Err(resync_error("the cursor belongs to another cluster"));
         }
         let last_forced_epoch = cluster.catalogue.last_forced_epoch();

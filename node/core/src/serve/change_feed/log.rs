@@ -41,7 +41,7 @@ struct LogStats {
 }
 
 impl LogStats {
-    fn add_entry_to_stats(&mut self, bytes: usize, at_ms: u64) {
+    fn count_log_entry(&mut self, bytes: usize, at_ms: u64) {
         self.bytes += bytes;
         self.oldest_ms = self.oldest_ms.or(Some(at_ms)).min(Some(at_ms));
     }
@@ -123,7 +123,7 @@ impl DerivedTable for FeedLogs {
         let now_ms = cx.estimated_time_ms();
         let entry = change_log::put_log_entry(self.last_staged, now_ms, key, digest);
         let stats = self.stats.entry(key.bucket).or_default();
-        stats.add_entry_to_stats(entry.size_bytes(), now_ms);
+        stats.count_log_entry(entry.size_bytes(), now_ms);
         stats.newest = self.last_staged;
         batch.push(entry);
     }
@@ -354,7 +354,7 @@ impl FeedLogs {
                 && entry.position.0 < self.head.0
             {
                 let stats = self.stats.entry(entry.change.0.bucket).or_default();
-                stats.add_entry_to_stats(key.len() + value.len(), entry.at_ms);
+                stats.count_log_entry(key.len() + value.len(), entry.at_ms);
             }
         }
         self.count_from = page

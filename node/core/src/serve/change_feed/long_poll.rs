@@ -78,7 +78,7 @@ struct WatchConfigSnapshot {
 }
 
 impl WatchConfigSnapshot {
-    fn capture_watch_config(cx: &Cx<'_>, watched: &WatchedRead, record_key: &RecordKey) -> Self {
+    fn from_current_config(cx: &Cx<'_>, watched: &WatchedRead, record_key: &RecordKey) -> Self {
         Self {
             bucket: cx.cluster.catalogue.find(watched.bucket()).ok(),
             base_epoch: cx.cluster.config.base_epoch,
@@ -172,7 +172,7 @@ impl LongPollOp {
             renew_at: until,
             wait_until: until,
             read_timeout: read_timeout.min(deadline.since(until)),
-            config: WatchConfigSnapshot::capture_watch_config(cx, &request.watched, &record_key),
+            config: WatchConfigSnapshot::from_current_config(cx, &request.watched, &record_key),
             watched: request.watched,
             record_key,
             seen_context: known,
@@ -330,7 +330,7 @@ impl LongPollOp {
                 let handle = cx.out.new_op_handle();
                 let op = match short {
                     Some(page) => {
-                        QueryOp::resume_short_page(cx, handle, origin, query, page, self.deadline)
+                        QueryOp::resume_partial_page(cx, handle, origin, query, page, self.deadline)
                     }
                     None => QueryOp::start(cx, handle, origin, query, self.deadline),
                 };
@@ -521,7 +521,7 @@ impl Operation for LongPollOp {
                     self.record_key.bucket = bucket.id;
                 }
                 let config =
-                    WatchConfigSnapshot::capture_watch_config(cx, &self.watched, &self.record_key);
+                    WatchConfigSnapshot::from_current_config(cx, &self.watched, &self.record_key);
                 if config == self.config {
                     return self.wait_for_next_timeout();
                 }

@@ -174,12 +174,12 @@ impl FeedOp {
             page_bytes: 0,
             deadline,
         };
-        op.update_cursor_and_begin(cx)?;
+        op.refresh_cursor_and_fetch(cx)?;
         Ok(op)
     }
 
     /// Updates the cursor to the current configuration, and begins a round.
-    fn update_cursor_and_begin(&mut self, cx: &mut Cx<'_>) -> Result<(), ErrorBody> {
+    fn refresh_cursor_and_fetch(&mut self, cx: &mut Cx<'_>) -> Result<(), ErrorBody> {
         self.bucket = find_bucket_with_feed(cx, &self.request.bucket)?;
         if self.is_first_round {
             self.cursor = FeedCursor::from_request(cx.cluster, &self.bucket, &self.request)?;
@@ -562,7 +562,7 @@ impl FeedOp {
             self.delivered.remove(&digest);
         }
         self.page_bytes = 0;
-        match self.update_cursor_and_begin(cx) {
+        match self.refresh_cursor_and_fetch(cx) {
             Ok(()) => self.wait_for_next_timeout(),
             Err(error) => self.fail(cx, error),
         }

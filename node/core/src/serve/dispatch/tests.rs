@@ -188,7 +188,7 @@ fn node_without_cluster_time_rejects_only_ttl_writes() {
 fn low_disk_forwards_puts_but_coordinates_deletes() {
     let mut fixture = Fixture::new(3);
     let key = fixture.key_by_ownership(true);
-    fixture.node.handle_host_status(HostStatus {
+    fixture.node.update_host_status(HostStatus {
         disk_low: true,
         ..HostStatus::default()
     });

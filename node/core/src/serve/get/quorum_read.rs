@@ -46,7 +46,7 @@ use crate::{
     runtime::{
         context::{Cx, Origin},
         operation_table::{
-            ExclusiveKeyRole, Flow, HeldGcEpochSlots, Input, Operation, OperationFlags,
+            ExclusiveKeyOperation, Flow, Input, Operation, OperationFlags, WatchedGcSlots,
             cancelled_error,
         },
         scatter_gather::Gather,
@@ -235,7 +235,7 @@ impl ReadOp {
         op.is_local_suspect = op.is_corruption_recovery();
         op.cached = cx
             .replica
-            .cached_record_for_read(&op.record_key)
+            .cached_record_to_validate(&op.record_key)
             .filter(|_| !op.is_corruption_recovery());
         cx.latencies.hedging.add_credit_for_read();
         if !op.fetch_initial_quorum(cx) {
@@ -269,10 +269,10 @@ impl ReadOp {
         }
         self.repair_quorum = self.current_repair_quorum(cx);
         let mut order = cx.reachable_by_latency(self.quorum.owners());
-        order.sort_by_key(|node| !self.nodes_that_reported_change().contains(node));
+        order.sort_by_key(|node| !self.feed_notifier_nodes().contains(node));
         let mut order = self.quorum.shortest_prefix_with_quorum(order);
         let others: Nodes = self
-            .nodes_that_reported_change()
+            .feed_notifier_nodes()
             .iter()
             .filter(|node| !order.contains(node))
             .copied()
@@ -307,7 +307,7 @@ impl ReadOp {
         }
     }
 
-    fn nodes_that_reported_change(&self) -> &[NodeId] {
+    fn feed_notifier_nodes(&self) -> &[NodeId] {
         match &self.reader {
             ReadRequester::Client { notifiers, .. } => notifiers,
             ReadRequester::ParentOp(_) | ReadRequester::Recovery => &[],
@@ -327,7 +327,7 @@ impl ReadOp {
         if needs_both_rings {
             joint
         } else {
-            joint.for_read_ring()
+            joint.without_joint_owners()
         }
     }
 
@@ -488,7 +488,7 @@ impl ReadOp {
             }
         }
         if let Some(notifier) = self
-            .nodes_that_reported_change()
+            .feed_notifier_nodes()
             .iter()
             .find(|node| !self.has_responded(**node))
         {
@@ -508,7 +508,7 @@ impl ReadOp {
             return self.finish_read(cx, Ok(&agreed.record.version_set));
         }
         match self.merge_responses(cx) {
-            Ok(Some(merged)) => self.repair_stale(cx, merged),
+            Ok(Some(merged)) => self.repair_and_reply(cx, merged),
             Ok(None) => self.wait_for_next_timeout(),
             Err(_) => {
                 cx.out.emit_event(Event::EqualDotsDiffer {
@@ -560,7 +560,7 @@ impl ReadOp {
             let message = format!("no replica sent the value of key {key} in time. Try again");
             return self.finish_read(cx, Err(ErrorBody::new(ErrorCode::Unavailable, message)));
         }
-        if self.fallback_response_count() > 0 && self.lacks_required_fallback_value() {
+        if self.fallback_response_count() > 0 && self.has_only_empty_fallbacks() {
             return self.finish_read(cx, Err(self.only_empty_fallbacks_error(cx)));
         }
         let failed = |node: &NodeId| self.calls.was_called(*node) || !cx.cluster.can_reach(*node);
@@ -618,7 +618,7 @@ impl ReadOp {
 
     fn build_reply(&self, cx: &Cx<'_>, merged: &VersionSet) -> Result<GetReply, ErrorBody> {
         // A feed still shows expired values, and reports their later removal as a separate change.
-        let now_ms = if self.nodes_that_reported_change().is_empty() {
+        let now_ms = if self.feed_notifier_nodes().is_empty() {
             cx.now_for_expiry_check(merged)
                 .ok_or_else(unknown_time_error)?
         } else {
@@ -629,11 +629,13 @@ impl ReadOp {
             add_omitted_conflicts(merged, &mut reply.siblings);
         }
         Ok(GetReply {
-            digest: feed_dedup_digest(self.nodes_that_reported_change(), &self.record_key, merged),
+            digest: feed_dedup_digest(self.feed_notifier_nodes(), &self.record_key, merged),
             contacted: u8::try_from(self.calls.called_nodes().count()).unwrap_or(u8::MAX),
             responded: u8::try_from(self.quorum_response_count()).unwrap_or(u8::MAX),
             fallbacks: u8::try_from(self.fallback_response_count()).unwrap_or(u8::MAX),
-            replicas: cx.cluster.replica_count_for_clients(self.record_key.bucket),
+            replicas: cx
+                .cluster
+                .site_replicas_above_default(self.record_key.bucket),
             ..reply
         })
     }
@@ -788,9 +790,9 @@ impl Operation for ReadOp {
             ReadRequester::Client { origin, .. } => OperationFlags::cancellable_by(origin),
             ReadRequester::ParentOp(_) | ReadRequester::Recovery => OperationFlags::default(),
         };
-        let recovery = || ExclusiveKeyRole::Recovery(self.record_key.clone());
+        let recovery = || ExclusiveKeyOperation::Recovery(self.record_key.clone());
         OperationFlags {
-            gc_slots: HeldGcEpochSlots::gc_slot_of_token(self.record_key.token),
+            gc_slots: WatchedGcSlots::gc_slot_of_token(self.record_key.token),
             role: self.is_corruption_recovery().then(recovery),
             counts_local_acks: true,
             ..of_reader

@@ -38,7 +38,7 @@ impl LocalApplyPhase {
         coordinator: &Coordinator,
         PreReadResult(base, gc_epoch): PreReadResult,
     ) -> Option<Self> {
-        match coordinator.write.build_write_intent(cx, base, gc_epoch) {
+        match coordinator.write.build_client_write_job(cx, base, gc_epoch) {
             Ok(intent) => {
                 let job = Job::Coordinate(Box::new(intent));
                 cx.submit_replica_job(coordinator.handle, coordinator.local_copy_location(), job);

@@ -30,7 +30,7 @@ impl EventualWrite {
     /// Builds the local replica's job for this write. `base` is the result of the preceding quorum read, if
     /// any, and `gc_epoch` is the GC epoch when that read began. Fails if the write needs the cluster time or
     /// a timestamp, and none is available.
-    pub(crate) fn build_write_intent(
+    pub(crate) fn build_client_write_job(
         &self,
         cx: &mut Cx<'_>,
         base: Option<VersionSet>,

@@ -135,11 +135,11 @@ impl Coordinator {
 
     /// Fails if the bucket id or bulk load ticket that the write expects is no longer current. An importer
     /// that takes over a bulk load starts writing as soon as the nodes have the new configuration.
-    pub(super) fn check_bucket_id_and_ticket(&self, cx: &Cx<'_>) -> Result<(), ErrorBody> {
+    pub(super) fn check_bucket_write_guard(&self, cx: &Cx<'_>) -> Result<(), ErrorBody> {
         let write = &self.write;
         cx.cluster
             .catalogue
-            .check_expected_id_or_ticket(&write.bucket, write.guard)
+            .check_write_target_is_current(&write.bucket, write.guard)
     }
 
     pub(super) fn on_config_changed(&mut self, cx: &Cx<'_>) {

@@ -255,7 +255,7 @@ impl ForwardOp {
             gc_epoch: cx
                 .replica
                 .gc_epochs
-                .epoch_for_requests(slot_of_token(self.coordinators.record_key.token)),
+                .epoch_for_forwarded_writes(slot_of_token(self.coordinators.record_key.token)),
             trace: cx.out.activity.current_span().map(Box::new),
         });
         cx.out.send(node, TrafficClass::Data, message);
@@ -315,7 +315,7 @@ impl ForwardOp {
     ) -> (bool, bool, bool, Option<usize>) {
         let last = cx.replica.last_proposer(&self.coordinators.record_key);
         let was_last =
-            last.is_some_and(|last| cx.cluster.config.member_data_dir_id(node) == Some(last.uuid));
+            last.is_some_and(|last| cx.cluster.config.voter_data_dir_id(node) == Some(last.uuid));
         let position = self
             .coordinators
             .owners
@@ -443,7 +443,7 @@ impl ForwardOp {
         mut response: Response,
     ) -> Flow {
         if let Response::Error(error) = &mut response {
-            compat::infer_new_error_fields(error);
+            compat::upgrade_error_from_v0_4(error);
         }
         let attempt = (id, from);
         let has_time = cx.now.mono < self.coordinator_deadline;

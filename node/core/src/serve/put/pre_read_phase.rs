@@ -25,14 +25,14 @@ const READ_TIMEOUT_MIN: Duration = Duration::from_millis(50);
 const LEASE_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
 #[derive(Debug)]
-pub(super) enum PreReadOrLeaseWait {
+pub(super) enum WritePreparation {
     /// The result of the read is usable up to this instant.
     Reading { valid_until: Instant },
     /// The upper bound on timestamps is being stored, after startup or for the first last-write-wins bucket.
     AwaitingLease { check_at: Instant },
 }
 
-impl PreReadOrLeaseWait {
+impl WritePreparation {
     /// Starts the preliminary read. Returns `None` if the write needs none.
     pub(super) fn start_read(
         cx: &mut Cx<'_>,
@@ -131,9 +131,7 @@ impl PreReadOrLeaseWait {
         } else if cx.is_renewing_timestamp_lease() {
             *self = Self::await_timestamp_lease(cx);
             NextStep::Wait
-        } else if coordinator.request.is_none()
-            || coordinator.write.timing.is_old_enough_to_be_retry(cx)
-        {
+        } else if coordinator.request.is_none() || coordinator.write.timing.is_presumed_retry(cx) {
             // The forwarding node or the client may have asked another coordinator meanwhile.
             coordinator.restart_as_retry()
         } else if coordinator.needs_read {

@@ -117,7 +117,7 @@ impl ReplicationPhase {
         match reply.body {
             _ if reply.id != self.routes.rpc => {}
             ReplyBody::Message(Message::Replicated { verdict, .. }) => {
-                self.on_replica_ack_or_rejection(cx, reply.from, &verdict);
+                self.on_replicate_response(cx, reply.from, &verdict);
                 return true;
             }
             ReplyBody::StaleEpoch if self.pending.contains_key(&reply.from) => {
@@ -128,7 +128,7 @@ impl ReplicationPhase {
         false
     }
 
-    fn on_replica_ack_or_rejection(&mut self, cx: &mut Cx<'_>, from: NodeId, verdict: &WriteAck) {
+    fn on_replicate_response(&mut self, cx: &mut Cx<'_>, from: NodeId, verdict: &WriteAck) {
         match *verdict {
             WriteAck::Durable | WriteAck::Stored => {
                 if let Some(copy) = self.pending.remove(&from) {
@@ -233,7 +233,7 @@ impl ReplicationPhase {
 
     /// Sends a newer record, which was read just now, to the nodes that have not acknowledged the write.
     pub(super) fn resend_newer_record(&mut self, cx: &mut Cx<'_>, record: &Bytes) {
-        self.routes.replace_record_to_send(cx, record);
+        self.routes.set_outgoing_record(cx, record);
         for node in self.pending.keys() {
             self.send_record(cx, *node);
         }
@@ -250,7 +250,7 @@ impl ReplicationPhase {
             repair_lagging_replica(cx, &self.routes.key, missing);
         } else if self.pending.contains_key(&missing.replica) {
             if let Some(record) = newer {
-                self.routes.replace_record_to_send(cx, record);
+                self.routes.set_outgoing_record(cx, record);
             }
             self.send_record(cx, missing.replica);
         }

@@ -65,7 +65,7 @@ impl AppliedWrite {
     }
 
     /// Records that the write has met its quorum, and returns the response.
-    pub(super) fn acknowledge_to_client(
+    pub(super) fn record_ack_and_build_reply(
         &self,
         cx: &mut Cx<'_>,
         Coordinator { write, quorum, .. }: &Coordinator,

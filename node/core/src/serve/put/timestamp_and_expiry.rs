@@ -145,7 +145,7 @@ impl WriteTimestamps {
     }
 
     /// True if the write was first sent more than [`ASSUME_RETRY_AFTER_MS`] ago.
-    pub(crate) fn is_old_enough_to_be_retry(&self, cx: &Cx<'_>) -> bool {
+    pub(crate) fn is_presumed_retry(&self, cx: &Cx<'_>) -> bool {
         Some(self.issued_ms.saturating_add(ASSUME_RETRY_AFTER_MS)) < cx.cluster_time_ms()
     }
 

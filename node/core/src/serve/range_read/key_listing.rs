@@ -161,9 +161,9 @@ impl ListingOp {
             owners.extend(quorum.voters());
             self.quorums.insert(quorum);
             self.round_last_token = self
-                .token_range_end()
+                .last_token_to_list()
                 .min(*partitions.token_range(partition).end());
-            if self.round_last_token == self.token_range_end() {
+            if self.round_last_token == self.last_token_to_list() {
                 break;
             }
         }
@@ -181,7 +181,7 @@ impl ListingOp {
         }
     }
 
-    fn token_range_end(&self) -> u64 {
+    fn last_token_to_list(&self) -> u64 {
         self.request.last_token.unwrap_or(u64::MAX)
     }
 
@@ -271,7 +271,7 @@ impl ListingOp {
                     "a replica sent a corrupt page; resume the listing from the last cursor";
                 return cx.fail_with(self.origin, ErrorBody::new(ErrorCode::Unavailable, message));
             }
-            None if self.round_last_token == self.token_range_end() => {
+            None if self.round_last_token == self.last_token_to_list() => {
                 return self.reply_with_page(cx, None);
             }
             None => RecordKey::new(self.round_last_token + 1, self.bucket.id, Bytes::new()),
@@ -411,7 +411,7 @@ impl ListingOp {
         let share = self
             .request
             .background
-            .then(|| cx.governor.grant_share_to_peer());
+            .then(|| cx.governor.grant_background_share());
         cx.finish_with(
             self.origin,
             Response::Keys(KeysReply {

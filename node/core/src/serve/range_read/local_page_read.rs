@@ -94,7 +94,7 @@ impl PageRead {
         let Some((last, _)) = pairs[..taken].last().filter(|_| more || is_full) else {
             return Ok(None);
         };
-        if self.page_has_capacity(self.page.size_bytes()) && self.has_time_for_scan(cx) {
+        if self.page_has_capacity(self.page.size_bytes()) && self.has_scan_budget(cx) {
             self.remaining.advance_past(last, self.request.order);
             return Ok(self.next_row_scan(cx));
         }
@@ -125,7 +125,7 @@ impl PageRead {
     }
 
     /// True if another scan is within the budget that keeps the read below the caller's timeout.
-    fn has_time_for_scan(&self, cx: &Cx<'_>) -> bool {
+    fn has_scan_budget(&self, cx: &Cx<'_>) -> bool {
         self.rules.scans_until_full
             && self.scanned_records < cx.limits.listing_records_max
             && self.scanned_bytes < cx.limits.listing_bytes_max
@@ -189,12 +189,12 @@ impl PageRead {
                 missing,
                 ..
             }) => {
-                *time_share = cx.governor.grant_share_to_peer();
+                *time_share = cx.governor.grant_background_share();
                 // The scan itself may have met a corrupt block.
                 missing.merge(scan_rules::ranges_missing_records(cx, &self.request));
             }
             Some(PageExtra::Digest { hashes, time_share }) => {
-                *time_share = cx.governor.grant_share_to_peer();
+                *time_share = cx.governor.grant_background_share();
                 hashes.extend(self.page.rows.drain(..).filter_map(|row| row.digest));
                 let digest = page_digest(hashes.iter().copied());
                 if matches!(

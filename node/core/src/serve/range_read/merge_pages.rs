@@ -71,7 +71,7 @@ pub(super) fn result_if_copies_agree(
     }
     // During a ring change, the result must be in both rings, or a later read could miss it.
     if cx.cluster.second_ring.is_some() {
-        let scope = QuorumSiteScope::entry_node_site_only(cx.cluster.me);
+        let scope = QuorumSiteScope::client_site_only(cx.cluster.me);
         let holders = cx.cluster.joint_quorum(key, Threshold::Half, scope);
         let has_copy = |node| copies.iter().any(|(holder, _)| *holder == node);
         if holders.is_joint() && !holders.is_met(has_copy) {

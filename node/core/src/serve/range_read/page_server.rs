@@ -137,7 +137,7 @@ impl RangeServer {
                 fence: read.request.fence,
                 page: read.finish(cx),
             };
-            if let Some(sync) = cx.replica.fsync_write_for_scanned(tokens) {
+            if let Some(sync) = cx.replica.fsync_barrier_if_needed(tokens) {
                 cx.out.persist_node_state(
                     vec![sync],
                     AfterPersistAction::SendDigest(Box::new(receipt)),

@@ -130,7 +130,7 @@ impl QueryOp {
     }
 
     /// Continues an [underfilled](is_page_underfilled) page of a collection from its cursor.
-    pub(crate) fn resume_short_page(
+    pub(crate) fn resume_partial_page(
         cx: &mut Cx<'_>,
         handle: OpHandle,
         origin: Origin,

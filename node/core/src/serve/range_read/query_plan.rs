@@ -27,14 +27,14 @@ use crate::{
 
 /// A range of sort keys or terms.
 #[derive(Debug, Default)]
-struct SortKeyOrTermRange {
+struct QueryInterval {
     /// The inclusive lower bound.
     low: Bytes,
     /// The exclusive upper bound; `None` if unbounded.
     high: Option<Bytes>,
 }
 
-impl SortKeyOrTermRange {
+impl QueryInterval {
     /// Returns the interval that meets all conditions. `read` turns a bound into a sort key or term.
     fn from_conditions(
         range: &QueryRange,
@@ -95,7 +95,7 @@ pub(super) struct QueryPlan {
     pub(super) rules: ReadRules,
     pub(super) order: ScanOrder,
     pub(super) limit: usize,
-    interval: SortKeyOrTermRange,
+    interval: QueryInterval,
     /// The store keys of the whole query. `page_range` starts at this page, and `remaining` at the next row.
     full_range: StoreRange,
     page_range: StoreRange,
@@ -125,7 +125,7 @@ impl QueryPlan {
                 let read = |bound: &Bytes| check_sort_key(bound).map(|()| bound.clone());
                 (
                     RowSource::Items(collection),
-                    SortKeyOrTermRange::from_conditions(&request.range, read)?,
+                    QueryInterval::from_conditions(&request.range, read)?,
                 )
             }
             QuerySource::Index(name) => {
@@ -134,7 +134,7 @@ impl QueryPlan {
                 (RowSource::Index(index), interval)
             }
         };
-        let mut rules = get::build_quorum_read_rules(cx, &bucket, request.r, None)?;
+        let mut rules = get::build_read_rules(cx, &bucket, request.r, None)?;
         // Fallbacks hold only recent writes, so they cannot serve a range.
         rules.sloppy = false;
         let order = if request.reverse {
@@ -285,10 +285,7 @@ pub(super) enum RowMatchOutcome {
     Stale,
 }
 
-fn index_term_range(
-    index: &IndexInfo,
-    range: &QueryRange,
-) -> Result<SortKeyOrTermRange, ErrorBody> {
+fn index_term_range(index: &IndexInfo, range: &QueryRange) -> Result<QueryInterval, ErrorBody> {
     let name = &index.name;
     let skipped = Bytes::from_static(secondary_index::UNINDEXABLE_MARKER_TERM);
     if range.skipped {
@@ -300,7 +297,7 @@ fn index_term_range(
                 "skipped values have no term; leave out eq, prefix, from and to",
             ));
         }
-        return Ok(SortKeyOrTermRange {
+        return Ok(QueryInterval {
             low: skipped,
             high: None,
         });
@@ -310,7 +307,7 @@ fn index_term_range(
             "index {name:?} holds numbers and does not support prefix; use from and to"
         )));
     }
-    let SortKeyOrTermRange { low, high } = SortKeyOrTermRange::from_conditions(range, |bound| {
+    let QueryInterval { low, high } = QueryInterval::from_conditions(range, |bound| {
         let term = secondary_index::encode_term(index.kind, bound).map(Bytes::from);
         term.ok_or_else(|| {
             invalid_argument_error(format!(
@@ -319,17 +316,14 @@ fn index_term_range(
         })
     })?;
     // Exclude the entries of values that could not be indexed, which sort last.
-    Ok(SortKeyOrTermRange {
+    Ok(QueryInterval {
         low: low.min(skipped.clone()),
         high: high.into_iter().chain([skipped]).min(),
     })
 }
 
 /// Returns the range of store keys that has all rows of an interval.
-fn store_key_range(
-    source: &RowSource,
-    SortKeyOrTermRange { low, high }: &SortKeyOrTermRange,
-) -> StoreRange {
+fn store_key_range(source: &RowSource, QueryInterval { low, high }: &QueryInterval) -> StoreRange {
     let prefix = source.store_key_prefix();
     let key_of = |bound: &[u8]| match source {
         RowSource::Items(_) => Bytes::from([&prefix, bound].concat()),

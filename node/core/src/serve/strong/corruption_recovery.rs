@@ -17,7 +17,7 @@ use crate::{
     runtime::{
         context::Cx,
         operation_table::{
-            ExclusiveKeyRole, Flow, HeldGcEpochSlots, Input, Operation, OperationFlags, Reply,
+            ExclusiveKeyOperation, Flow, Input, Operation, OperationFlags, Reply, WatchedGcSlots,
         },
         scatter_gather::Gather,
     },
@@ -122,8 +122,8 @@ impl Operation for RecoveryOp {
 
     fn operation_flags(&self) -> OperationFlags {
         OperationFlags {
-            gc_slots: HeldGcEpochSlots::gc_slot_of_token(self.record_key.token),
-            role: Some(ExclusiveKeyRole::Recovery(self.record_key.clone())),
+            gc_slots: WatchedGcSlots::gc_slot_of_token(self.record_key.token),
+            role: Some(ExclusiveKeyOperation::Recovery(self.record_key.clone())),
             ..OperationFlags::default()
         }
     }

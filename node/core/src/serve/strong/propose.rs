@@ -16,7 +16,7 @@ use quorate_gossip::Instant;
 use quorate_ring::{NodeId, Token};
 use quorate_wire::{Cause, ErrorBody, ErrorCode, Limit, Response, WriteReply};
 
-use super::{emit_paxos_step_event, paxos_quorum, resend_timer, sign_causal_context, to_get_reply};
+use super::{emit_paxos_event, paxos_quorum, resend_timer, sign_causal_context, to_get_reply};
 use crate::{
     cluster::hybrid_clock,
     effect::{
@@ -34,7 +34,7 @@ use crate::{
             strong::{
                 Ballot, OpOutcome, OpRejection, Round,
                 apply::{
-                    Condition, NotARetryProof, OpResult, StrongCommand, recent_op_ballot_hashes,
+                    Condition, OpResult, RetryDedupEvidence, StrongCommand, recent_op_ballot_hashes,
                 },
             },
         },
@@ -45,7 +45,7 @@ use crate::{
     runtime::{
         context::{Cx, Origin},
         operation_table::{
-            ExclusiveKeyRole, Flow, HeldGcEpochSlots, Input, Operation, OperationFlags, Reply,
+            ExclusiveKeyOperation, Flow, Input, Operation, OperationFlags, Reply, WatchedGcSlots,
         },
         resend_timer::ResendTimer,
         scatter_gather::Gather,
@@ -83,8 +83,8 @@ impl PendingWrite {
     /// Notes the operation ids that the record held when this write arrived. Ids are evicted oldest first, so
     /// while one of these remains, the absence of this write's id proves that it was not applied.
     fn record_op_ids_at_arrival(&mut self, known: &Arc<[u64]>) {
-        if self.command.dedup_proof == NotARetryProof::StateUnchanged {
-            self.command.dedup_proof = NotARetryProof::OpsAtArrival(Arc::clone(known));
+        if self.command.dedup_proof == RetryDedupEvidence::StateUnchanged {
+            self.command.dedup_proof = RetryDedupEvidence::OpsAtArrival(Arc::clone(known));
         }
     }
 }
@@ -245,7 +245,7 @@ impl ProposeOp {
         self.gc_epoch = cx.replica.gc_epoch(self.record_key.token);
         let newest = VersionSet::new();
         self.begin_paxos_phase(cx, ProposalPhase::Preparing { round, newest });
-        emit_paxos_step_event(cx, PaxosStep::Prepared);
+        emit_paxos_event(cx, PaxosStep::Prepared);
         cx.submit_replica_job(self.handle, &self.record_key, Job::Promise(round));
         let me = cx.cluster.me;
         let others = self.quorum.owners().iter().filter(|node| **node != me);
@@ -319,7 +319,7 @@ impl ProposeOp {
         };
         match &mut self.phase {
             ProposalPhase::Preparing { round, newest } => {
-                let quorum = self.quorum.for_read_ring();
+                let quorum = self.quorum.without_joint_owners();
                 // The proposer's own promise is required. Later writes skip phase 1 only while its
                 // record holds that promise.
                 if granted.contains(&me) && quorum.is_met(|node| granted.contains(&node)) {
@@ -361,7 +361,7 @@ impl ProposeOp {
                 cx.reply(write.origin, response);
             }
         }
-        emit_paxos_step_event(cx, PaxosStep::Agreed);
+        emit_paxos_event(cx, PaxosStep::Agreed);
         self.backoff.reset();
         self.propose_next_or_finish(cx)
     }
@@ -377,7 +377,7 @@ impl ProposeOp {
 
     /// Abandons the current Paxos round. Its writes are proposed again after a random pause.
     fn start_backoff(&mut self, cx: &mut Cx<'_>) -> Flow {
-        emit_paxos_step_event(cx, PaxosStep::Preempted);
+        emit_paxos_event(cx, PaxosStep::Preempted);
         self.requeue_proposed_writes();
         // The competing proposer needs a round trip to finish. A shorter pause would make both fail.
         let round_trip = cx.cluster.round_trip_to_remote(self.quorum.voters());
@@ -795,8 +795,8 @@ impl Operation for ProposeOp {
 
     fn operation_flags(&self) -> OperationFlags {
         OperationFlags {
-            gc_slots: HeldGcEpochSlots::gc_slot_of_token(self.record_key.token),
-            role: Some(ExclusiveKeyRole::Proposer(self.record_key.clone())),
+            gc_slots: WatchedGcSlots::gc_slot_of_token(self.record_key.token),
+            role: Some(ExclusiveKeyOperation::Proposer(self.record_key.clone())),
             is_forwarded: true,
             ..OperationFlags::default()
         }

@@ -13,7 +13,7 @@ use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 use quorate_wire::{ErrorBody, ErrorCode, Response, UpdateKind};
 
-use super::{emit_paxos_step_event, paxos_quorum, reproposal_request, to_get_reply};
+use super::{emit_paxos_event, paxos_quorum, reproposal_request, to_get_reply};
 use crate::{
     cluster::buckets::Bucket,
     effect::{internal_message::LocalResultNotice, observability_event::PaxosStep},
@@ -31,7 +31,7 @@ use crate::{
     runtime::{
         context::{Cx, Origin},
         operation_table::{
-            Flow, HeldGcEpochSlots, Input, Operation, OperationFlags, Reply, cancelled_error,
+            Flow, Input, Operation, OperationFlags, Reply, WatchedGcSlots, cancelled_error,
         },
         resend_timer::ResendTimer,
         scatter_gather::Gather,
@@ -115,7 +115,7 @@ impl StrongReadOp {
             handle,
             origin,
             quorum: paxos_quorum(cx, &record_key),
-            cached: cx.replica.cached_record_for_read(&record_key),
+            cached: cx.replica.cached_record_to_validate(&record_key),
             bucket,
             record_key,
             notifiers,
@@ -389,7 +389,7 @@ impl StrongReadOp {
                 Some(_) | None => self.repairs.call(cx, node, accept.clone()),
             }
         }
-        emit_paxos_step_event(cx, PaxosStep::ReadWroteBack);
+        emit_paxos_event(cx, PaxosStep::ReadWroteBack);
         self.repair_ballot = ballot;
         self.repairs
             .start_resend_timer(cx, ResendTimer::new(self.states.resend_interval() * 4));
@@ -503,7 +503,7 @@ impl Operation for StrongReadOp {
 
     fn operation_flags(&self) -> OperationFlags {
         OperationFlags {
-            gc_slots: HeldGcEpochSlots::gc_slot_of_token(self.record_key.token),
+            gc_slots: WatchedGcSlots::gc_slot_of_token(self.record_key.token),
             ..OperationFlags::cancellable_by(self.origin)
         }
     }

@@ -138,7 +138,7 @@ fn strict_write_on_full_disk_is_overloaded_if_peers_are_down() {
     let mut fixture = Fixture::new(5);
     let key = fixture.key_by_ownership(true);
     stop_other_owners(&mut fixture, &key);
-    fixture.node.handle_host_status(HostStatus {
+    fixture.node.update_host_status(HostStatus {
         disk_low: true,
         ..HostStatus::default()
     });

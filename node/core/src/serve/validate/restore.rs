@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// Checks that a client's write has the fields of a restore exactly if it was authorized as one.
-pub(super) fn check_restore_authorization(
+pub(super) fn validate_restore_request(
     cx: &Cx<'_>,
     request: &mut WriteRequest,
     source: WriteSource,

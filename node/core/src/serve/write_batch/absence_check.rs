@@ -159,14 +159,14 @@ pub(crate) fn serve_peer_request(
     request: FindAbsentKeys,
 ) {
     let handle = cx.out.new_op_handle();
-    if operations.handles_of_type::<AbsenceScanForPeerOp>().len() < cx.limits.scans_max
+    if operations.handles_of_type::<PeerAbsenceCheckOp>().len() < cx.limits.scans_max
         && let Some(lookup) = LocalAbsenceScan::start_local_scan(cx, handle, request.keys)
     {
         // Outlive the batch's deadline, so that scans on a hung disk stay counted and cannot pile up.
         let deadline = cx.now.mono + cx.limits.timeout_max;
         operations.register(
             handle,
-            AbsenceScanForPeerOp {
+            PeerAbsenceCheckOp {
                 coordinator,
                 id,
                 lookup,
@@ -184,14 +184,14 @@ pub(crate) fn serve_peer_request(
 }
 
 #[derive(Debug)]
-struct AbsenceScanForPeerOp {
+struct PeerAbsenceCheckOp {
     coordinator: NodeId,
     id: RpcId,
     lookup: LocalAbsenceScan,
     deadline: Instant,
 }
 
-impl Operation for AbsenceScanForPeerOp {
+impl Operation for PeerAbsenceCheckOp {
     fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
         let mut absent = Vec::new();
         match input {

@@ -178,7 +178,7 @@ fn batch_in_dense_key_range_costs_one_extra_read() {
 }
 
 #[test]
-fn batch_skips_only_inapplicable_writes() {
+fn batch_writes_only_valid_puts_to_new_keys() {
     let mut fixture = cluster();
     let mut batch = batch(7);
     batch.writes[1].key = "0".into();

@@ -99,7 +99,7 @@ impl IncarnationTable {
         announcement: &DataDirAnnouncement,
     ) -> (DataDirVerdict, bool) {
         if self.is_uuid_of_other_node(node, announcement.uuid)
-            || !self.can_track_another_data_dir(node)
+            || !self.has_capacity_for_member(node)
         {
             return (DataDirVerdict::Rejected, false);
         }
@@ -152,7 +152,7 @@ impl IncarnationTable {
     /// Merges an entry from another member's table into this table. True if this table has changed.
     pub(crate) fn merge_entry(&mut self, reported: &KnownIncarnation) -> bool {
         if self.is_uuid_of_other_node(reported.node, reported.uuid)
-            || !self.can_track_another_data_dir(reported.node)
+            || !self.has_capacity_for_member(reported.node)
         {
             return false;
         }
@@ -233,7 +233,7 @@ impl IncarnationTable {
         }
     }
 
-    fn can_track_another_data_dir(&self, node: NodeId) -> bool {
+    fn has_capacity_for_member(&self, node: NodeId) -> bool {
         self.known_incarnations.len() < 2 * MEMBERS_MAX
             || self.known_incarnations.contains_key(&node)
     }

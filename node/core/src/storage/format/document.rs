@@ -39,7 +39,7 @@ const HAS_SUPERSEDED_TAGS: u8 = 32;
 const FIELD_OVERHEAD_BYTES: usize = 14;
 
 /// Estimates how much longer the encoding is than the document's JSON text.
-pub(super) fn estimated_bytes_beyond_json(document: &Document) -> usize {
+pub(super) fn estimated_metadata_bytes(document: &Document) -> usize {
     DocumentSize::measure(&document.root).fields * FIELD_OVERHEAD_BYTES
 }
 

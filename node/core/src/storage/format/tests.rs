@@ -10,7 +10,9 @@ use crate::{
         DotAllocator,
         strong::{
             Ballot, OpOutcome, OpRejection, RecordedOp, Round, StrongState,
-            apply::{Condition, NotARetryProof, StrongCommand, Update, VersionNumberFloor, apply},
+            apply::{
+                Condition, RetryDedupEvidence, StrongCommand, Update, VersionNumberFloor, apply,
+            },
         },
         tests::fixtures,
     },
@@ -101,7 +103,7 @@ fn golden_strong() -> Record {
         expires_at_ms: Some(1_800_000_000_000),
         value_bytes_max: 100,
         may_run_elsewhere: true,
-        dedup_proof: NotARetryProof::SendTimeOnly,
+        dedup_proof: RetryDedupEvidence::SendTimeOnly,
         sent_ms: 1_700_000_000_000,
         keeps_expiry: false,
         content_type: None,

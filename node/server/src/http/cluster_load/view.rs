@@ -6,7 +6,7 @@ use quorate_ring::NodeId;
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use crate::observe::metrics::load_history::{LatencyHistogram, LoadPerSecond, RETENTION_SECONDS};
+use crate::observe::metrics::load_history::{LatencyHistogram, OneSecondLoad, RETENTION_SECONDS};
 
 /// The number of seconds that are shown.
 const HISTORY_SECONDS: u64 = 300;
@@ -75,7 +75,7 @@ impl LatencyView {
 impl LoadView {
     /// Creates the view of `history` as of `now`, in Unix seconds.
     pub(crate) fn new(
-        history: &BTreeMap<u64, LoadPerSecond>,
+        history: &BTreeMap<u64, OneSecondLoad>,
         now: u64,
         members: Vec<(NodeId, String)>,
     ) -> Self {

@@ -157,7 +157,7 @@ impl BackgroundMetrics {
 
     /// Counts one garbage-collected key. `is_purged` is true if its tombstone was removed, false if only
     /// its version vector was shortened.
-    pub(crate) fn count_gc_key(&self, is_purged: bool) {
+    pub(crate) fn count_gc_result(&self, is_purged: bool) {
         if is_purged {
             self.tombstones[2].inc();
         } else {
@@ -182,7 +182,7 @@ impl BackgroundMetrics {
         self.waiters.set(i64::try_from(waiters).unwrap_or(i64::MAX));
     }
 
-    pub(super) fn set_job_time_budget_gauge(&self, thousandths: u32) {
+    pub(super) fn set_background_share_gauge(&self, thousandths: u32) {
         self.time_share.set(i64::from(thousandths));
     }
 }

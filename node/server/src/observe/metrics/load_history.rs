@@ -39,15 +39,15 @@ pub(crate) struct LoadHistory {
     rejected: AtomicU32,
     read_times: [AtomicU32; HISTOGRAM_BINS as usize],
     write_times: [AtomicU32; HISTOGRAM_BINS as usize],
-    history: Mutex<BTreeMap<u64, LoadPerSecond>>,
+    history: Mutex<BTreeMap<u64, OneSecondLoad>>,
     /// The second in which the history was last read.
     last_viewed: AtomicU64,
-    subscribers: Mutex<PeersWithDashboard>,
+    subscribers: Mutex<LoadSubscribers>,
 }
 
 /// The peers with an open dashboard, and the past reports to send to a new one.
 #[derive(Debug, Default)]
-struct PeersWithDashboard {
+struct LoadSubscribers {
     /// When each peer last announced that it is watching, in Unix seconds.
     watchers: BTreeMap<NodeId, u64>,
     /// This node's recent non-empty reports.
@@ -62,7 +62,7 @@ const fn is_subscription_active(since: u64, now: u64) -> bool {
 
 /// The sum of the reports about one second.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct LoadPerSecond {
+pub(crate) struct OneSecondLoad {
     /// The requests of each node that has reported.
     pub(crate) nodes: BTreeMap<NodeId, u64>,
     pub(crate) reads: u64,
@@ -142,13 +142,10 @@ impl LoadHistory {
     }
 
     /// Retains this node's report for future watchers, and returns the current watchers.
-    pub(crate) fn store_report_and_get_watchers(
-        &self,
-        report: &ClientTrafficReport,
-    ) -> Vec<NodeId> {
+    pub(crate) fn store_and_list_subscribers(&self, report: &ClientTrafficReport) -> Vec<NodeId> {
         let now = report.second;
-        let mut subscribers = self.lock_dashboard_peers();
-        let PeersWithDashboard { watchers, reports } = &mut *subscribers;
+        let mut subscribers = self.lock_load_subscribers();
+        let LoadSubscribers { watchers, reports } = &mut *subscribers;
         reports
             .retain(|retained| retained.second < now && now <= retained.second + RETENTION_SECONDS);
         reports.push_back(report.clone());
@@ -157,15 +154,15 @@ impl LoadHistory {
     }
 
     /// Registers or renews a watcher. For a new one, returns the reports that it may have missed.
-    pub(crate) fn add_dashboard_peer(&self, now: u64, peer: NodeId) -> Vec<ClientTrafficReport> {
-        let mut subscribers = self.lock_dashboard_peers();
+    pub(crate) fn add_load_subscriber(&self, now: u64, peer: NodeId) -> Vec<ClientTrafficReport> {
+        let mut subscribers = self.lock_load_subscribers();
         match subscribers.watchers.insert(peer, now) {
             Some(since) if is_subscription_active(since, now) => Vec::new(),
             Some(_) | None => subscribers.reports.iter().cloned().collect(),
         }
     }
 
-    fn lock_dashboard_peers(&self) -> MutexGuard<'_, PeersWithDashboard> {
+    fn lock_load_subscribers(&self) -> MutexGuard<'_, LoadSubscribers> {
         self.subscribers.lock().expect("a panic ends the process")
     }
 
@@ -196,12 +193,12 @@ impl LoadHistory {
     }
 
     /// Returns a copy of the history, by Unix time, and makes this node a watcher from the second `now` on.
-    pub(crate) fn snapshot_and_subscribe(&self, now: u64) -> BTreeMap<u64, LoadPerSecond> {
+    pub(crate) fn snapshot_and_subscribe(&self, now: u64) -> BTreeMap<u64, OneSecondLoad> {
         self.last_viewed.store(now, Ordering::Relaxed);
         self.lock_history().clone()
     }
 
-    fn lock_history(&self) -> MutexGuard<'_, BTreeMap<u64, LoadPerSecond>> {
+    fn lock_history(&self) -> MutexGuard<'_, BTreeMap<u64, OneSecondLoad>> {
         self.history.lock().expect("a panic ends the process")
     }
 }
@@ -291,14 +288,14 @@ mod tests {
         let [first, _] = [100, 101].map(|second| {
             busy.count_request(Op::Get, &get_response(), Duration::ZERO);
             let report = busy.take_report(second);
-            assert_eq!(busy.store_report_and_get_watchers(&report), []);
+            assert_eq!(busy.store_and_list_subscribers(&report), []);
             report
         });
         watcher.record_report(101, from, &first);
         assert!(!watcher.has_open_dashboard(102));
         watcher.snapshot_and_subscribe(102);
         assert!(watcher.has_open_dashboard(102));
-        for report in busy.add_dashboard_peer(102, to) {
+        for report in busy.add_load_subscriber(102, to) {
             watcher.record_report(102, from, &report);
         }
         assert!(
@@ -308,13 +305,13 @@ mod tests {
                 .map(|sum| sum.reads)
                 .eq([1, 1])
         );
-        assert_eq!(busy.add_dashboard_peer(103, to), []);
+        assert_eq!(busy.add_load_subscriber(103, to), []);
         assert_eq!(
-            busy.store_report_and_get_watchers(&busy.take_report(103)),
+            busy.store_and_list_subscribers(&busy.take_report(103)),
             [to]
         );
         assert_eq!(
-            busy.store_report_and_get_watchers(&busy.take_report(104 + SUBSCRIPTION_SECONDS)),
+            busy.store_and_list_subscribers(&busy.take_report(104 + SUBSCRIPTION_SECONDS)),
             []
         );
     }

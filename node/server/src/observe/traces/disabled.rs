@@ -22,6 +22,6 @@ impl Tracer {
     }
 }
 
-pub(crate) fn parent_in(_: &HeaderMap) -> Option<TraceParent> {
+pub(crate) fn parse_traceparent(_: &HeaderMap) -> Option<TraceParent> {
     None
 }

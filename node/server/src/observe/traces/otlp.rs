@@ -42,7 +42,7 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 const RESPONSE_BYTES_MAX: u64 = 64 << 10;
 
 /// Parses the `traceparent` header. Returns `None` if it is absent, malformed or not sampled.
-pub(crate) fn parent_in(headers: &HeaderMap) -> Option<TraceParent> {
+pub(crate) fn parse_traceparent(headers: &HeaderMap) -> Option<TraceParent> {
     let header = headers.get("traceparent")?.to_str().ok()?;
     let context = TraceContextPropagator::new()
         .extract_with_context(&Context::new(), &HeaderExtractor(headers));
@@ -229,7 +229,7 @@ mod tests {
 
     fn parent(header: &str) -> Option<TraceParent> {
         let header = ("traceparent".parse().unwrap(), header.parse().unwrap());
-        parent_in(&HeaderMap::from_iter([header]))
+        parse_traceparent(&HeaderMap::from_iter([header]))
     }
 
     #[test]

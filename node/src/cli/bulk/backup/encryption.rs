@@ -11,6 +11,6 @@ mod enabled;
 
 pub(super) use self::args::RecipientArgs;
 #[cfg(not(feature = "encryption"))]
-pub(super) use self::disabled::BackupKeys;
+pub(super) use self::disabled::EncryptionKeys;
 #[cfg(feature = "encryption")]
-pub(super) use self::enabled::BackupKeys;
+pub(super) use self::enabled::EncryptionKeys;

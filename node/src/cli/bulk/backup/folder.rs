@@ -21,7 +21,7 @@ use std::{
 use nix::libc::{ELOOP, O_NOFOLLOW, O_NONBLOCK};
 use quorate_wire::ErrorCode;
 
-use super::encryption::BackupKeys;
+use super::encryption::EncryptionKeys;
 use crate::cli::{
     failure::Failure,
     files::{TEMP_FILE_PREFIX, replace_file},
@@ -43,7 +43,7 @@ pub(super) struct BackupFolder {
     /// The path or URL, as the user typed it; quoted if it is not printable.
     name: String,
     files: Files,
-    pub(super) keys: Arc<BackupKeys>,
+    pub(super) keys: Arc<EncryptionKeys>,
     /// The suffix of every stored file's name: [`ENCRYPTED_SUFFIX`], or empty.
     suffix: &'static str,
 }
@@ -65,7 +65,7 @@ pub(super) struct BackupLock(
 
 impl BackupFolder {
     /// Opens a backup for reading. Encryption is detected from the manifest's file name.
-    pub(super) fn open(target: &Path, keys: &Arc<BackupKeys>) -> Result<Self, Failure> {
+    pub(super) fn open(target: &Path, keys: &Arc<EncryptionKeys>) -> Result<Self, Failure> {
         let mut folder = Self::new(target, keys, ENCRYPTED_SUFFIX)?;
         if !folder.has_manifest()? {
             folder.suffix = "";
@@ -83,7 +83,7 @@ impl BackupFolder {
     /// Opens a backup for writing, and locks it. The backup is encrypted exactly if `keys` has recipients.
     pub(super) fn create(
         target: &Path,
-        keys: &Arc<BackupKeys>,
+        keys: &Arc<EncryptionKeys>,
     ) -> Result<(Self, BackupLock), Failure> {
         let (suffix, other, kind) = if keys.encrypts() {
             (
@@ -110,7 +110,11 @@ impl BackupFolder {
         Ok((Self { suffix, ..folder }, lock))
     }
 
-    fn new(target: &Path, keys: &Arc<BackupKeys>, suffix: &'static str) -> Result<Self, Failure> {
+    fn new(
+        target: &Path,
+        keys: &Arc<EncryptionKeys>,
+        suffix: &'static str,
+    ) -> Result<Self, Failure> {
         let name = show_key(target.as_os_str().as_encoded_bytes());
         let files = if name.contains("://") {
             objects(&name)?
@@ -235,7 +239,7 @@ impl BackupFolder {
 
     /// Returns a suffix that makes this process's file names unique. An object store has no lock,
     /// so two backups may start under one prefix, and they must not overwrite each other's files.
-    pub(super) fn unique_file_name_suffix(&self) -> String {
+    pub(super) fn per_run_file_suffix(&self) -> String {
         match &self.files {
             Files::Directory(_) => String::new(),
             #[cfg(feature = "object-store")]

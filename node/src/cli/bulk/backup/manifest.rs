@@ -26,7 +26,7 @@ const MANIFEST_READ_BYTES_MAX: u64 = 64 << 20;
 /// The size limit for writing a manifest. It is lower, to allow for the overhead of encryption.
 const MANIFEST_WRITE_BYTES_MAX: usize = 63 << 20;
 /// The limit on the total of all counts in a manifest, which prevents arithmetic overflow.
-const PLAUSIBLE_COUNT_TOTAL_MAX: u64 = 1 << 52;
+const COUNTS_SANITY_LIMIT: u64 = 1 << 52;
 
 /// The table of contents of a backup.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -290,7 +290,7 @@ impl Manifest {
             .iter()
             .flat_map(|part| [part.keys, part.keys_read, part.siblings, part.bytes]);
         let counts = counts.chain(files.flat_map(|pair| [pair.records, pair.bytes]));
-        if counts.fold(0, u64::saturating_add) > PLAUSIBLE_COUNT_TOTAL_MAX {
+        if counts.fold(0, u64::saturating_add) > COUNTS_SANITY_LIMIT {
             return Err("its key or byte counts are too large to be valid".to_owned());
         }
         Ok(manifest)
@@ -348,7 +348,7 @@ impl Manifest {
     }
 
     /// Returns the settings that determine key order: the ring's seed, and whether the bucket is sorted.
-    pub(super) fn key_order_settings(&self, bucket: &str) -> (u32, bool) {
+    pub(super) fn ring_seed_and_sorted(&self, bucket: &str) -> (u32, bool) {
         (
             self.seed,
             self.bucket(bucket).is_some_and(|part| part.settings.sorted),
@@ -356,7 +356,7 @@ impl Manifest {
     }
 
     pub(super) fn key_sort_position(&self, bucket: &str, name: Name) -> KeySortPosition {
-        let (seed, is_sorted) = self.key_order_settings(bucket);
+        let (seed, is_sorted) = self.ring_seed_and_sorted(bucket);
         let length = if is_sorted { name.key.len() } else { 0 };
         ((Token::for_key(seed, bucket, &name.key), length), name)
     }

@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
-    encryption::{BackupKeys, RecipientArgs},
+    encryption::{EncryptionKeys, RecipientArgs},
     folder::BackupFolder,
     manifest::{BucketBackup, KeySortPosition, Manifest, RecordAndIndexFiles, decode_key_and_sort},
 };
@@ -57,7 +57,7 @@ pub(super) struct BackupReadArgs {
 
 impl BackupReadArgs {
     pub(super) fn open_folder(&self, target: &Path) -> Result<BackupFolder, Failure> {
-        let keys = BackupKeys::from_args(&RecipientArgs::default(), &self.identity)?;
+        let keys = EncryptionKeys::from_args(&RecipientArgs::default(), &self.identity)?;
         BackupFolder::open(target, &Arc::new(keys))
     }
 
@@ -187,14 +187,15 @@ impl BackupChain {
                 Some((folder, manifest, manifest.bucket(bucket)?))
             })
             .take_while(move |(_, manifest, _)| {
-                let order = manifest.key_order_settings(bucket);
+                let order = manifest.ring_seed_and_sorted(bucket);
                 *newest.get_or_insert(order) == order
             })
     }
 
     /// Returns the newest index entry of each key of a bucket, sorted by ring token and key.
     ///
-    /// An unreadable index file is skipped, so call [`Self::fail_if_index_skipped`] before saving any result.
+    /// An unreadable index file is skipped, so call [`Self::fail_if_index_unreadable`] before saving any
+    /// result.
     pub(super) fn index_entries<'a>(
         &'a self,
         bucket: &'a str,
@@ -218,7 +219,7 @@ impl BackupChain {
     }
 
     /// Fails if any iterator from [`Self::index_entries`] has skipped an index file.
-    pub(super) fn fail_if_index_skipped(&self) -> Result<(), Failure> {
+    pub(super) fn fail_if_index_unreadable(&self) -> Result<(), Failure> {
         self.index_failure.get().map_or(Ok(()), |failure| {
             let message =
                 format!("the backup is unfinished, because its base cannot be read: {failure}");
@@ -228,7 +229,7 @@ impl BackupChain {
 
     /// Returns a function that looks up the digest and size of a key's values in the backup. Call the
     /// function with keys sorted by ring token and key.
-    pub(super) fn value_digest_lookup<'a>(
+    pub(super) fn value_summary_lookup<'a>(
         &'a self,
         bucket: &'a str,
     ) -> impl FnMut(&Name) -> Option<ValueSummary> {
@@ -274,7 +275,7 @@ impl BackupChain {
 
 /// Checks that a backup can be resumed, or be the base of an incremental one: its keys can be read, and no
 /// file is missing or truncated. For an unfinished backup, also verifies the hashes of the record files.
-pub(super) fn check_usable_as_base(
+pub(super) fn check_backup_files_intact(
     folder: &BackupFolder,
     manifest: &Manifest,
     advice: &str,

@@ -22,8 +22,8 @@ use serde_json::json;
 
 use self::{
     bucket_settings::{
-        ReplicationSettings, create_bucket, raise_version_floor, safe_strong_version_floor,
-        to_bucket_options,
+        ReplicationSettings, create_bucket, raise_version_floor, to_bucket_options,
+        version_floor_after_restore,
     },
     counts::RestoreCounts,
     writes::PendingRestoreWrites,
@@ -38,10 +38,10 @@ use super::{
 use crate::cli::{
     bulk::{
         batcher::BucketBatchers,
-        progress::{ProgressDisplayTask, wait_for_full_disk_stall},
+        progress::{ProgressDisplayTask, detect_full_disk_stall},
         progress_counters::ProgressCounters,
         record::{
-            RecordWriteOutcome, RecordWriter, RestoreStartTime, WritePurpose,
+            ClusterTimeAtStart, RecordWriteOutcome, RecordWriter, WritePurpose,
             check_bucket_not_dropped,
         },
         restore_marker::UnfinishedRestoreMarker,
@@ -118,7 +118,7 @@ impl RestoreArgs {
             .iter()
             .any(|dest| dest.backup.settings.mode != Mode::Siblings);
         let start = if self.replace || self.dry_run || is_timed {
-            Some(RestoreStartTime::fetch_start_time(client, began, retry_for).await?)
+            Some(ClusterTimeAtStart::fetch_from_cluster(client, began, retry_for).await?)
         } else {
             None
         };
@@ -146,12 +146,12 @@ impl RestoreArgs {
             let input = self.restore_marker_id(&chain, dest.backup);
             let restoring = async {
                 let writer = self
-                    .create_or_adjust_bucket(client, retry_for, start, dest)
+                    .prepare_bucket_and_writer(client, retry_for, start, dest)
                     .await?;
                 let checkpoint = Arc::new(
                     match writer.as_ref().filter(|_| self.writes_whole_buckets()) {
                         Some(writer) => {
-                            UnfinishedRestoreMarker::create_or_clear(
+                            UnfinishedRestoreMarker::write_or_delete_marker(
                                 client,
                                 &writer.bucket,
                                 Some(&input),
@@ -176,7 +176,7 @@ impl RestoreArgs {
             let restored = tokio::select! {
                 biased;
                 counts = restoring => counts,
-                failure = Self::wait_for_full_disk_stall(client, &tally, keys), if retry_for.is_none() => {
+                failure = Self::detect_full_disk_stall(client, &tally, keys), if retry_for.is_none() => {
                     Err(failure)
                 }
             };
@@ -259,7 +259,8 @@ impl RestoreArgs {
         plan = AccessRestorePlan::new(saved, &current, scope);
         if is_new && !self.dry_run {
             plan.checkpoint =
-                UnfinishedRestoreMarker::create_or_clear(client, &default, Some(&input)).await;
+                UnfinishedRestoreMarker::write_or_delete_marker(client, &default, Some(&input))
+                    .await;
         }
         if !is_original {
             plan.warnings.push(format!(
@@ -286,13 +287,13 @@ impl RestoreArgs {
 
     /// Waits until full disks have stalled the restore, and returns the error to report. Otherwise it
     /// never returns. `keys` is the total number of keys to restore.
-    async fn wait_for_full_disk_stall(
+    async fn detect_full_disk_stall(
         client: &Client,
         tally: &ProgressCounters,
         keys: u64,
     ) -> Failure {
         let advice = "repeat this command";
-        let mut failure = wait_for_full_disk_stall(client, tally, advice).await;
+        let mut failure = detect_full_disk_stall(client, tally, advice).await;
         let done = tally.done_count();
         failure.message =
             format!("{failure}; {done} of {keys} keys were processed before the restore stopped");
@@ -419,11 +420,11 @@ impl RestoreArgs {
 
     /// Creates or adjusts the bucket, and returns the writer for its records. Returns `None` in a
     /// dry run if the bucket does not exist.
-    async fn create_or_adjust_bucket(
+    async fn prepare_bucket_and_writer(
         &self,
         client: &Client,
         retry_for: Option<Duration>,
-        began: Option<RestoreStartTime>,
+        began: Option<ClusterTimeAtStart>,
         dest: &DestinationBucket<'_>,
     ) -> Result<Option<Arc<RecordWriter>>, Failure> {
         let settings = &dest.backup.settings;
@@ -441,7 +442,7 @@ impl RestoreArgs {
         let version_floor = match began.filter(|_| raises_floor) {
             Some(began) => {
                 let here = client.admin().bucket(DEFAULT_BUCKET).await?.version_bound;
-                Some(safe_strong_version_floor(
+                Some(version_floor_after_restore(
                     settings,
                     here.unwrap_or_default(),
                     began.now_ms(),
@@ -527,7 +528,7 @@ impl RestoreArgs {
         chain: &BackupChain,
         dest: &DestinationBucket<'_>,
         writer: Option<Arc<RecordWriter>>,
-        start: Option<RestoreStartTime>,
+        start: Option<ClusterTimeAtStart>,
         checkpoint: &Arc<UnfinishedRestoreMarker>,
         tally: &Arc<ProgressCounters>,
         totals: &mut BackupTotals,
@@ -541,7 +542,9 @@ impl RestoreArgs {
             .map(|writer| PendingRestoreWrites::new(writer, checkpoint, tally));
         for ((_, key), found) in chain.newest_records(&settings.name, &corruption) {
             if let Some(pending) = &mut pending {
-                pending.drive_pending_writes(&mut counts, totals).await?;
+                pending
+                    .poll_writes_periodically(&mut counts, totals)
+                    .await?;
             }
             let record = match found {
                 // A record without siblings marks a key that was deleted before the backup, so there

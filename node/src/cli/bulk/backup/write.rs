@@ -79,7 +79,7 @@ impl<'a, I: Iterator<Item = (KeySortPosition, IndexEntry)>> BucketWriter<'a, I> 
     ) -> Self {
         let mut writer = Self {
             folder,
-            file_suffix: folder.unique_file_name_suffix(),
+            file_suffix: folder.per_run_file_suffix(),
             manifest,
             base,
             base_entries: base_entries.peekable(),
@@ -154,7 +154,7 @@ impl<'a, I: Iterator<Item = (KeySortPosition, IndexEntry)>> BucketWriter<'a, I> 
         // If an index of the base backup was unreadable, deletion markers are missing. Fail before the
         // manifest lists this file, because a resumed backup would keep it.
         self.base
-            .map_or(Ok(()), BackupChain::fail_if_index_skipped)?;
+            .map_or(Ok(()), BackupChain::fail_if_index_unreadable)?;
         match page.cursor {
             Some(cursor)
                 if self.bytes >= TARGET_FILE_BYTES || self.began.elapsed() > FILE_AGE_MAX =>

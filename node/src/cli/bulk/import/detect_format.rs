@@ -11,7 +11,7 @@ use super::row_parser::BYTE_ORDER_MARK;
 const SAMPLE_ROWS: usize = 20;
 
 /// Whether `head` is long enough for format detection: one line, or two if the first may be a header.
-pub(super) fn has_enough_input(head: &[u8]) -> bool {
+pub(super) fn can_detect_format(head: &[u8]) -> bool {
     match head.split(|byte| *byte == b'\n').take(3).count() - 1 {
         0 => false,
         1 => !has_header_row(&[head, b"row"].concat()),

@@ -27,7 +27,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::{
     detect_format,
-    numbers::{NumericMisorderDetector, cell_to_json_number, padded_sort_key},
+    numbers::{NumericSortOrderCheck, cell_to_json_number, padded_sort_key},
     row_checks::ValidatingRowReader,
     row_parser::{BYTE_ORDER_MARK, TextLineReader},
 };
@@ -165,7 +165,7 @@ pub(super) struct LineSender {
     /// The bytes that were sent since the queue was last seen empty.
     bytes: usize,
     warnings: BTreeSet<&'static str>,
-    sort_order: NumericMisorderDetector,
+    sort_order: NumericSortOrderCheck,
 }
 
 impl LineSender {
@@ -175,7 +175,7 @@ impl LineSender {
             queue,
             bytes: 0,
             warnings: BTreeSet::new(),
-            sort_order: NumericMisorderDetector::default(),
+            sort_order: NumericSortOrderCheck::default(),
         };
         (sender, lines)
     }
@@ -349,7 +349,7 @@ impl LineReader {
                 })?;
                 line.key.sort = sort.into();
             } else if self.sort_field.is_some()
-                && sender.sort_order.may_sort_out_of_order(&line.key.sort)
+                && sender.sort_order.text_order_may_differ(&line.key.sort)
             {
                 let warning = "numeric sort keys are ordered as text, so 10 comes before 9. For \
                     numeric order, import into an empty bucket with --sort-width DIGITS";
@@ -395,15 +395,15 @@ impl LineReader {
 pub(super) fn decompress_if_gzip(
     input: Box<dyn BufRead + Send>,
 ) -> io::Result<Box<dyn BufRead + Send>> {
-    let mut input = buffer_input_start(input, |head| head.len() >= 2)?;
+    let mut input = peek_input_until(input, |head| head.len() >= 2)?;
     if input.fill_buf()?.starts_with(b"\x1f\x8b") {
         input = Box::new(BufReader::new(MultiGzDecoder::new(input)));
     }
-    buffer_input_start(input, detect_format::has_enough_input)
+    peek_input_until(input, detect_format::can_detect_format)
 }
 
 /// Joins the first reads of the input into one buffer, because a pipe may deliver a few bytes at a time.
-fn buffer_input_start(
+fn peek_input_until(
     mut input: Box<dyn BufRead + Send>,
     is_enough: fn(&[u8]) -> bool,
 ) -> io::Result<Box<dyn BufRead + Send>> {

@@ -48,14 +48,14 @@ pub(super) fn padded_sort_key(text: &[u8], width: usize) -> Option<String> {
 
 /// Detects numeric sort keys whose bytewise order may differ from their numeric order.
 #[derive(Default)]
-pub(super) struct NumericMisorderDetector {
+pub(super) struct NumericSortOrderCheck {
     /// The number of digits before the point of the first number.
     width: Option<usize>,
 }
 
-impl NumericMisorderDetector {
+impl NumericSortOrderCheck {
     /// Returns whether `sort` is a number that may be out of order with the earlier ones.
-    pub(super) fn may_sort_out_of_order(&mut self, sort: &[u8]) -> bool {
+    pub(super) fn text_order_may_differ(&mut self, sort: &[u8]) -> bool {
         let text = str::from_utf8(sort).unwrap_or_default().trim();
         if !text.parse().is_ok_and(f64::is_finite) {
             return false;

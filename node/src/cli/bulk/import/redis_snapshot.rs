@@ -22,7 +22,7 @@ use crate::cli::{
     bulk::{
         progress::ProgressDisplayTask,
         progress_counters::ProgressCounters,
-        record::{BulkRecord, BulkSibling, RestoreStartTime},
+        record::{BulkRecord, BulkSibling, ClusterTimeAtStart},
     },
     failure::Failure,
     terminal::output::print_note,
@@ -110,7 +110,7 @@ impl SnapshotFile {
         self,
         database: u16,
         bucket: &BucketInfo,
-        start: RestoreStartTime,
+        start: ClusterTimeAtStart,
     ) -> (
         mpsc::Receiver<LineResult>,
         impl Future<Output = Result<SkippedEntries, Failure>> + use<>,

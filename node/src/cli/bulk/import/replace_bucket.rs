@@ -25,7 +25,7 @@ use crate::cli::{
 const LEASE_MINUTES: u64 = 15;
 const LEASE_RENEW_INTERVAL: Duration = Duration::from_mins(3);
 /// How long an interrupted command waits for the response to its `begin_load` request.
-const BEGIN_RESPONSE_WAIT: Duration = Duration::from_secs(10);
+const BEGIN_LOAD_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl ImportArgs {
     /// Runs `import --swap`, and returns the exit code.
@@ -79,7 +79,7 @@ impl BucketReplacingImport<'_> {
             bulk_load = &mut begun => bulk_load?,
             signal = &mut signalled => {
                 // The bulk load may have begun. Wait for the response, whose ticket is needed to cancel it.
-                let bulk_load = timeout(BEGIN_RESPONSE_WAIT, begun).await.ok().and_then(Result::ok);
+                let bulk_load = timeout(BEGIN_LOAD_TIMEOUT, begun).await.ok().and_then(Result::ok);
                 return Ok(self.cancel_on_signal(bulk_load.as_ref(), signal).await);
             }
         };

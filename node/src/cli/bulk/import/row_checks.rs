@@ -5,7 +5,7 @@ use std::{collections::VecDeque, io};
 use super::row_parser::{TableRow, TextLineReader};
 
 /// The maximum number of lines that are recognised as fragments of one row.
-const ROW_FRAGMENTS_MAX: usize = 16;
+const LOOKAHEAD_LINES_MAX: usize = 16;
 
 /// Reads and checks the rows after the header. Looks ahead after a short row, which may be a fragment.
 pub(super) struct ValidatingRowReader {
@@ -26,7 +26,7 @@ impl ValidatingRowReader {
     }
 
     pub(super) fn next_checked_row(&mut self) -> io::Result<Option<TableRow>> {
-        while self.lookahead.len() < ROW_FRAGMENTS_MAX
+        while self.lookahead.len() < LOOKAHEAD_LINES_MAX
             && self
                 .lookahead
                 .back()
@@ -37,7 +37,7 @@ impl ValidatingRowReader {
                 let problem = "the line has no separator. If it is part of an adjacent row, that row is \
                     incomplete: quote the field with the line break. Otherwise, add the missing separators";
                 row.fields = Err(problem.to_owned());
-            } else if row.fields.is_ok() && self.has_rows_in_quotes(&row) {
+            } else if row.fields.is_ok() && self.has_stray_quote_pair(&row) {
                 row.fields = Err(format!(
                     "a quoted field contains the rows up to line {}; remove the stray quotes, or use JSON \
                      Lines if this is intended",
@@ -73,7 +73,7 @@ impl ValidatingRowReader {
     }
 
     /// True if a row spans three or more lines that each look like a row. Ignores ", ", as found in prose.
-    fn has_rows_in_quotes(&self, row: &TableRow) -> bool {
+    fn has_stray_quote_pair(&self, row: &TableRow) -> bool {
         self.columns > 1
             && non_blank_lines(row).count() > 2
             && non_blank_lines(row).all(|line| {

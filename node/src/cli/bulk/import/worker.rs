@@ -43,7 +43,7 @@ pub(super) struct QueuedLine {
 }
 
 /// The result of the first attempt to import a line, which writes only if the key has no value.
-enum WriteIfAbsentResult {
+enum LineWriteOutcome {
     /// The write is acknowledged.
     Written,
     /// An earlier import has applied this line, and its key has changed since.
@@ -147,19 +147,19 @@ impl ImportWorker {
                 self.count_line_result(&superseded, Ok(()))?;
             }
             let written = self.write_line(&line, repeats_key, retry_id).await;
-            if matches!(written, Ok(WriteIfAbsentResult::Superseded))
+            if matches!(written, Ok(LineWriteOutcome::Superseded))
                 && let Ok(permit) = self.postponed_memory.try_acquire_many(line.memory_kib())
             {
                 postponed.insert(line.key.clone(), (line, permit));
                 continue;
             }
-            let replaces = repeats_key && !matches!(written, Ok(WriteIfAbsentResult::Expired));
+            let replaces = repeats_key && !matches!(written, Ok(LineWriteOutcome::Expired));
             let result = match written {
-                Ok(WriteIfAbsentResult::Written) if self.mode == Mode::Counter => {
+                Ok(LineWriteOutcome::Written) if self.mode == Mode::Counter => {
                     self.verify_counter_value(&line).await
                 }
-                Ok(WriteIfAbsentResult::Written | WriteIfAbsentResult::Expired) => Ok(()),
-                Ok(WriteIfAbsentResult::Superseded | WriteIfAbsentResult::KeyExists) => {
+                Ok(LineWriteOutcome::Written | LineWriteOutcome::Expired) => Ok(()),
+                Ok(LineWriteOutcome::Superseded | LineWriteOutcome::KeyExists) => {
                     self.replace_all_versions(&line).await
                 }
                 Err(failure) => Err(failure),
@@ -226,12 +226,12 @@ impl ImportWorker {
         line: &ImportLine,
         repeats_key: bool,
         retry_id: Option<OpId>,
-    ) -> Result<WriteIfAbsentResult, Failure> {
+    ) -> Result<LineWriteOutcome, Failure> {
         if let (Some(writer), ImportInputKind::Values) = (&self.writer, self.source) {
             return self
                 .set_counter(writer, line)
                 .await
-                .map(|_| WriteIfAbsentResult::Written);
+                .map(|_| LineWriteOutcome::Written);
         }
         if let Some(writer) = &self.writer {
             let record = BulkRecord {
@@ -243,18 +243,18 @@ impl ImportWorker {
                 RecordWriteOutcome::Expired
             ) {
                 self.tally.add_expired();
-                return Ok(WriteIfAbsentResult::Expired);
+                return Ok(LineWriteOutcome::Expired);
             }
-            return Ok(WriteIfAbsentResult::Written);
+            return Ok(LineWriteOutcome::Written);
         }
         if self.mode == Mode::Document {
             return self
                 .put_document(line, retry_id)
                 .await
-                .map(|()| WriteIfAbsentResult::Written);
+                .map(|()| LineWriteOutcome::Written);
         }
         if repeats_key {
-            return Ok(WriteIfAbsentResult::KeyExists);
+            return Ok(LineWriteOutcome::KeyExists);
         }
         self.write_if_absent(line).await
     }
@@ -332,7 +332,7 @@ impl ImportWorker {
     }
 
     /// Writes a line whose key probably has no value yet.
-    async fn write_if_absent(&self, line: &ImportLine) -> Result<WriteIfAbsentResult, Failure> {
+    async fn write_if_absent(&self, line: &ImportLine) -> Result<LineWriteOutcome, Failure> {
         let op = derive_op_id(&self.op_id_seed, line, None);
         let mut backoff = Backoff::new(&self.tally, self.retry_for);
         loop {
@@ -346,9 +346,9 @@ impl ImportWorker {
                         if only.op_id == op.as_bytes()[..]
                             && (self.has_ttl || only.expires_at_ms.is_none()));
                     return Ok(if ours {
-                        WriteIfAbsentResult::Written
+                        LineWriteOutcome::Written
                     } else {
-                        WriteIfAbsentResult::Superseded
+                        LineWriteOutcome::Superseded
                     });
                 }
                 Err(failure) => {
@@ -356,7 +356,7 @@ impl ImportWorker {
                         failure.code,
                         ErrorCode::Conflict | ErrorCode::TooManySiblings
                     ) {
-                        return Ok(WriteIfAbsentResult::KeyExists);
+                        return Ok(LineWriteOutcome::KeyExists);
                     }
                     backoff.on_error(failure).await?;
                 }

@@ -140,14 +140,14 @@ impl<'a> BucketScan<'a> {
     }
 
     /// Scans the given keys instead of listing the bucket.
-    pub(crate) fn with_known_keys(mut self, known: Box<PrelistedKeys<'a>>) -> Self {
+    pub(crate) fn with_prelisted_keys(mut self, known: Box<PrelistedKeys<'a>>) -> Self {
         self.listing = None;
         self.known_keys = Some(known);
         self
     }
 
     /// Returns the next page of the known keys. The last one is empty.
-    fn next_page_of_given_keys(&mut self) -> Option<KeysReply> {
+    fn next_prelisted_page(&mut self) -> Option<KeysReply> {
         let (items, mut cursors): (Vec<_>, Vec<_>) = self
             .known_keys
             .as_mut()?
@@ -163,7 +163,7 @@ impl<'a> BucketScan<'a> {
 
     async fn next_key_page(&mut self) -> Result<Option<KeysReply>, Failure> {
         let Some(listing) = &mut self.listing else {
-            return Ok(self.next_page_of_given_keys());
+            return Ok(self.next_prelisted_page());
         };
         let reader = self.reader;
         let mut keys = reader.client.bucket(reader.bucket).keys();
@@ -237,7 +237,7 @@ impl<'a> ValueReader<'a> {
     }
 
     /// Reads the items with the indexes in `pending`. Returns the result for each index.
-    async fn get_pending_items(
+    async fn fetch_missing_values(
         self,
         items: &[KeyItem],
         mut pending: Vec<usize>,
@@ -291,7 +291,7 @@ impl<'a> ValueReader<'a> {
         let pending = (0..page.items.len())
             .filter(|at| unchanged[*at].is_none() && page.items[*at].values.is_none())
             .collect();
-        let mut results = self.get_pending_items(&page.items, pending).await?;
+        let mut results = self.fetch_missing_values(&page.items, pending).await?;
         let shares = results
             .values()
             .flatten()

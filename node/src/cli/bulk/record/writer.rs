@@ -53,16 +53,16 @@ pub(crate) enum RecordWriteOutcome {
 
 /// When a restore or an import began, by the cluster's clock, because the clock of this machine may be wrong.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct RestoreStartTime {
+pub(crate) struct ClusterTimeAtStart {
     /// The cluster's time at the start of the restore, in Unix milliseconds.
     cluster_ms: u64,
     instant: Instant,
 }
 
-impl RestoreStartTime {
+impl ClusterTimeAtStart {
     /// Finds the cluster time at the given instant. Retries for `retry_for`, because nodes that have just
     /// started have not synchronized their clocks yet.
-    pub(crate) async fn fetch_start_time(
+    pub(crate) async fn fetch_from_cluster(
         client: &Client,
         instant: Instant,
         retry_for: Option<Duration>,
@@ -105,7 +105,7 @@ async fn cluster_time_ms(client: &Client, retry_for: Option<Duration>) -> Result
     }
     let retry_for = retry_for.or(Some(Duration::MAX));
     Ok(
-        RestoreStartTime::fetch_start_time(client, Instant::now(), retry_for)
+        ClusterTimeAtStart::fetch_from_cluster(client, Instant::now(), retry_for)
             .await?
             .now_ms(),
     )
@@ -123,7 +123,7 @@ pub(crate) struct RecordWriter {
     pub(crate) bucket: BucketInfo,
     pub(crate) purpose: WritePurpose,
     /// When the restore began. Values that clients write after this time are never replaced.
-    pub(crate) began: Option<RestoreStartTime>,
+    pub(crate) began: Option<ClusterTimeAtStart>,
     /// If set, nothing is written, and the result says what would be done.
     pub(crate) dry_run: bool,
     /// How long the requests for one key are retried. `None` means indefinitely.
@@ -323,7 +323,7 @@ impl RecordWriter {
             } else {
                 get.pr(self.bucket.r)
             };
-            let get = if exceeds_value_limit(record) {
+            let get = if is_large_record(record) {
                 get.timeout(LARGE_KEY_TIMEOUT)
             } else {
                 get
@@ -398,7 +398,7 @@ impl RecordWriter {
     }
 }
 
-fn exceeds_value_limit(record: &BulkRecord) -> bool {
+fn is_large_record(record: &BulkRecord) -> bool {
     record.size_bytes() > VALUE_BYTES_MAX as u64
 }
 
@@ -423,7 +423,7 @@ pub(crate) fn build_restore_request(
     client: &Client,
     bucket: &BucketInfo,
     record: &BulkRecord,
-    began: Option<RestoreStartTime>,
+    began: Option<ClusterTimeAtStart>,
 ) -> Result<Put, Failure> {
     let [first, others @ ..] = &record.siblings[..] else {
         return Err(Failure::usage("a key without values cannot be restored"));
@@ -443,7 +443,7 @@ pub(crate) fn build_restore_request(
         build_sibling_put(&client, bucket, &record.key, first),
         restore,
     );
-    Ok(if exceeds_value_limit(record) {
+    Ok(if is_large_record(record) {
         request.timeout(LARGE_KEY_TIMEOUT)
     } else {
         request

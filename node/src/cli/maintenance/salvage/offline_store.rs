@@ -70,7 +70,7 @@ pub(super) struct SalvageReport {
 }
 
 impl SalvageReport {
-    pub(super) fn is_everything_salvaged(&self) -> bool {
+    pub(super) fn is_fully_salvaged(&self) -> bool {
         self.unreadable.is_empty()
             && self.missing_buckets.is_empty()
             && self.unconfirmed_buckets.is_empty()
@@ -271,7 +271,7 @@ fn record_copies_by_key(
             .or_else(|| Some((locations.keys().next()?.clone(), Vec::new())))?;
         let mut others = Vec::new();
         for (table, store_key) in locations.remove(&key).unwrap_or_default() {
-            let values = store.reread_key_values(table, &store_key);
+            let values = store.newest_values_of_key(table, &store_key);
             if table == Table::Hints {
                 others.extend(values);
             } else {

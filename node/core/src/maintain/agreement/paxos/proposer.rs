@@ -86,7 +86,7 @@ impl Proposer {
     }
 
     /// Returns the request to resend: the ballot, the value in phase 2, and the voters that have not voted.
-    pub(crate) fn ballot_request_to_resend(&self) -> Option<(Ballot, Option<Bytes>, Vec<NodeId>)> {
+    pub(crate) fn pending_ballot_request(&self) -> Option<(Ballot, Option<Bytes>, Vec<NodeId>)> {
         let pending = |has_voted: &dyn Fn(&NodeId) -> bool| {
             let voters = self.voters.iter().copied();
             voters.filter(|node| !has_voted(node)).collect()

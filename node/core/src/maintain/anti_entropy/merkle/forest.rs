@@ -326,7 +326,7 @@ impl MerkleForest {
 
     /// Moves the audit, the background check of hashes against records, to the leaf of a token. A page that
     /// the audit is still reading will be ignored.
-    pub(crate) fn move_hash_audit_to_token(&mut self, token: u64) {
+    pub(crate) fn seek_audit_to_token(&mut self, token: u64) {
         self.audit_cursor = self.depth.leaf_of_token(token);
         self.scan.take_if(|scan| scan.reason == ScanReason::Audit);
     }
@@ -516,7 +516,7 @@ impl MerkleForest {
         };
         if let Ok(items) = items {
             for (store_key, value) in items {
-                self.check_and_hash_scanned_record(
+                self.process_scanned_record(
                     &mut active,
                     store_key,
                     value,
@@ -569,7 +569,7 @@ impl MerkleForest {
         findings
     }
 
-    fn check_and_hash_scanned_record(
+    fn process_scanned_record(
         &mut self,
         scan: &mut TreeScan,
         store_key: &Bytes,

@@ -335,7 +335,7 @@ impl LeafScan {
 
 /// The records that two replicas must exchange to become equal.
 #[derive(Debug, Default)]
-pub(crate) struct KeysToPullAndPush {
+pub(crate) struct KeyListDiff {
     /// Keys for which the peer has versions that we lack.
     pub(crate) pulls: Vec<RecordKey>,
     /// Keys for which we have versions that the peer lacks.
@@ -347,12 +347,8 @@ pub(crate) struct KeysToPullAndPush {
 }
 
 /// Compares this node's and the peer's sorted key lists of the same Merkle leaves.
-pub(crate) fn diff_key_lists(
-    depth: Depth,
-    ours: &[LeafKey],
-    theirs: &[LeafKey],
-) -> KeysToPullAndPush {
-    let mut diff = KeysToPullAndPush::default();
+pub(crate) fn diff_key_lists(depth: Depth, ours: &[LeafKey], theirs: &[LeafKey]) -> KeyListDiff {
+    let mut diff = KeyListDiff::default();
     let mut a = ours.iter().peekable();
     let mut b = theirs.iter().peekable();
     loop {
@@ -367,7 +363,7 @@ pub(crate) fn diff_key_lists(
         let Some(record_key) = our.or(their).map(|entry| &entry.record_key) else {
             return diff;
         };
-        let (pull, push) = needs_pull_and_push(our, their);
+        let (pull, push) = sync_directions(our, their);
         if !pull && !push {
             continue;
         }
@@ -387,7 +383,7 @@ pub(crate) fn diff_key_lists(
 
 /// Returns whether a key has to be pulled, and whether it has to be pushed. A record that the other
 /// node's version vector covers is not sent.
-fn needs_pull_and_push(our: Option<&LeafKey>, their: Option<&LeafKey>) -> (bool, bool) {
+fn sync_directions(our: Option<&LeafKey>, their: Option<&LeafKey>) -> (bool, bool) {
     let readable = |entry: Option<&LeafKey>| match entry.map(|entry| &entry.summary) {
         Some(RecordSummary::Record { vector, hash }) => Some((vector.clone(), *hash)),
         Some(RecordSummary::Unreadable) | None => None,

@@ -154,7 +154,7 @@ impl<'a> LostRangesByReplica<'a> {
         filter_gaps(
             self.cluster,
             &gaps,
-            &self.ranges_to_split_at(),
+            &self.all_reported_gaps(),
             |bucket, token| {
                 is_pulled(bucket, token)
                     && self.count_replicas_with_gap(bucket, token) > 0
@@ -168,12 +168,12 @@ impl<'a> LostRangesByReplica<'a> {
         filter_gaps(
             self.cluster,
             &self.cluster.gaps,
-            &self.ranges_to_split_at(),
+            &self.all_reported_gaps(),
             |bucket, token| is_pulled(bucket, token) && self.is_token_recoverable(bucket, token),
         )
     }
 
-    fn ranges_to_split_at(&self) -> Vec<Gap> {
+    fn all_reported_gaps(&self) -> Vec<Gap> {
         self.gaps
             .values()
             .chain(self.incomplete.values())

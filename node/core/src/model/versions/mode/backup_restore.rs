@@ -148,7 +148,7 @@ impl RestorePayload {
     }
 
     /// Rejects the restore if the disk is full, or if the key has changed since its context was read.
-    pub(crate) fn check_disk_and_unchanged(
+    pub(crate) fn check_restore_preconditions(
         &self,
         local: Option<&VersionSet>,
         write: &ClientPutOrDelete,
@@ -166,7 +166,11 @@ impl RestorePayload {
                 .rules()
                 .any_live_dot_matches(local, &|dot| !seen.covers(dot))
         };
-        let is_superseded = |n| local.recent_ops.contains(nth_op_id(write.op, n).hash());
+        let is_superseded = |n| {
+            local
+                .recent_ops
+                .contains(nth_value_op_id(write.op, n).hash())
+        };
         if is_changed
             || local.find_applied_op(write.op).is_some()
             || (1..=self.siblings.len() as u64).any(is_superseded)
@@ -196,7 +200,7 @@ impl RestorePayload {
                 let sibling = Sibling {
                     value: Some(other.value.clone()),
                     content_type: other.content_type.clone(),
-                    op: nth_op_id(write.op, n),
+                    op: nth_value_op_id(write.op, n),
                     request_hash: write.request_hash,
                     written_at_ms: write.written_at_ms,
                     expires_at_ms: other.expires_at_ms,
@@ -236,7 +240,7 @@ impl RestorePayload {
                     fields_max: usize::MAX,
                 };
                 let layer = ClientPutOrDelete {
-                    op: nth_op_id(write.op, n),
+                    op: nth_value_op_id(write.op, n),
                     context,
                     value,
                     written_at_ms: self.write_time_ms.saturating_sub(n),
@@ -281,7 +285,7 @@ pub(crate) fn without_seen_increments(
 }
 
 /// Returns the operation id of a restore's value with this index.
-fn nth_op_id(first: OpId, n: u64) -> OpId {
+fn nth_value_op_id(first: OpId, n: u64) -> OpId {
     OpId {
         id: first.id ^ u128::from(n),
         ..first

@@ -122,7 +122,7 @@ fn ttl_window_lifetime(bucket: &BucketInfo, request: &WriteRequest) -> TtlWindow
 }
 
 impl RecordModeBehavior for Counter {
-    fn has_derived_sibling(&self) -> bool {
+    fn has_computed_value(&self) -> bool {
         true
     }
 
@@ -172,7 +172,7 @@ impl RecordModeBehavior for Counter {
     }
 
     /// Always true: the replica's version vector may legitimately lack the shards that it has compacted.
-    fn is_covered_by_ack_vector(&self, _: &VersionSet, _: &VersionVector) -> bool {
+    fn is_confirmed_by_replica_ack(&self, _: &VersionSet, _: &VersionVector) -> bool {
         true
     }
 

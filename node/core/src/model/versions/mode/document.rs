@@ -135,7 +135,7 @@ fn patch_contains_null(patch: &Object) -> bool {
 }
 
 impl RecordModeBehavior for Document {
-    fn has_derived_sibling(&self) -> bool {
+    fn has_computed_value(&self) -> bool {
         true
     }
 

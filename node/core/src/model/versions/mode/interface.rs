@@ -174,7 +174,7 @@ pub(crate) enum RecordCompactionKind<'a> {
 pub(crate) trait RecordModeBehavior {
     /// True if the version is computed from the mode's state. It is then not stored, and the record is never
     /// sent without its value.
-    fn has_derived_sibling(&self) -> bool {
+    fn has_computed_value(&self) -> bool {
         false
     }
 
@@ -273,7 +273,7 @@ pub(crate) trait RecordModeBehavior {
                 .all(|(dot, _)| set.index_of_dot(dot).is_some())
     }
 
-    fn is_covered_by_ack_vector(&self, set: &VersionSet, merged: &VersionVector) -> bool {
+    fn is_confirmed_by_replica_ack(&self, set: &VersionSet, merged: &VersionVector) -> bool {
         merged.dominates(&set.vector)
     }
 

@@ -131,13 +131,13 @@ impl VersionSet {
             self.recent_ops
                 .insert(superseded_op_entry(loser, issued_ms));
         }
-        self.drop_live_op_from_recent();
+        self.unmark_winner_as_superseded();
         self.recent_ops.evict_oldest(self.last_write_ms());
     }
 
     pub(super) fn merge_lww(&mut self, other: &Self) -> Result<bool, DotCollision> {
         let mut changed = self.merge_vectors_and_op_ids(other, Self::keep_latest)?;
-        changed |= self.drop_live_op_from_recent();
+        changed |= self.unmark_winner_as_superseded();
         changed |= self.merge_dedup_horizon(other);
         Ok(changed)
     }
@@ -173,7 +173,7 @@ impl VersionSet {
 
     /// Removes the live version's operation from the list of superseded operations; true if it was listed. It
     /// is listed if a retried write created two versions, and the second one is the last write.
-    fn drop_live_op_from_recent(&mut self) -> bool {
+    fn unmark_winner_as_superseded(&mut self) -> bool {
         let live = self.siblings.first().map(|(_, live)| live.op.hash());
         live.is_some_and(|op| self.recent_ops.remove(op))
     }

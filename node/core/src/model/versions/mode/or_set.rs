@@ -47,7 +47,7 @@ impl Sibling {
     }
 
     /// Orders adds by their first attempts, so that all coordinators agree on the oldest.
-    fn age_order_of_add(&self) -> (u64, OpId) {
+    fn add_time_sort_key(&self) -> (u64, OpId) {
         (self.op.first_sent_ms(self.written_at_ms), self.op)
     }
 }
@@ -58,7 +58,7 @@ impl VersionSet {
         let live = self.live_values(now_ms);
         let members = live.clone().filter(|(_, sibling)| sibling.is_set_member());
         let last = members
-            .max_by_key(|(_, sibling)| (sibling.expiry_or_max_ms(), sibling.age_order_of_add()));
+            .max_by_key(|(_, sibling)| (sibling.expiry_or_max_ms(), sibling.add_time_sort_key()));
         let last = last.map(|(dot, _)| dot);
         live.filter(move |(dot, sibling)| !sibling.is_set_member() || Some(*dot) == last)
     }
@@ -93,12 +93,12 @@ impl VersionSet {
             .iter()
             .filter(|(_, existing)| existing.is_set_member())
             .collect();
-        adds.sort_by_key(|(_, existing)| Reverse(existing.age_order_of_add()));
+        adds.sort_by_key(|(_, existing)| Reverse(existing.add_time_sort_key()));
         let mut replaced = adds.split_off(adds.len().min(ADDS_PER_MEMBER_MAX - 1));
         // The latest add sets the member's TTL.
         replaced.extend(adds.into_iter().filter(|(_, existing)| {
             let is_earlier =
-                existing.age_order_of_add() < (add.op.first_sent_ms(add.written_at_ms), add.op);
+                existing.add_time_sort_key() < (add.op.first_sent_ms(add.written_at_ms), add.op);
             is_earlier
                 && add
                     .expires_at_ms

@@ -41,7 +41,7 @@ impl VersionSet {
     /// seen its dot nor superseded its operation. If several versions belong to one operation, the one
     /// with the lowest dot survives.
     fn keep_concurrent_versions(&mut self, other: &Self, superseded: &mut SupersededOps) -> bool {
-        let renewals = self.renewed_versions_of_both(other);
+        let renewals = self.collect_ttl_renewals(other);
         let mut new = Vec::new();
         let mut expired = false;
         for (dot, their) in &other.siblings {
@@ -76,7 +76,7 @@ impl VersionSet {
             self.siblings.append(&mut new);
             self.siblings.sort_by_key(|(dot, _)| *dot);
         }
-        let renewed = self.apply_renewals(&renewals);
+        let renewed = self.apply_ttl_renewals(&renewals);
         if expired || (added > 0 && kept > 0) {
             self.dedup_retries();
         }

@@ -115,7 +115,7 @@ impl RecordModeBehavior for StrongState {
     }
 
     /// Always true: a replica with a higher ballot has only that ballot in its version vector.
-    fn is_covered_by_ack_vector(&self, _: &VersionSet, _: &VersionVector) -> bool {
+    fn is_confirmed_by_replica_ack(&self, _: &VersionSet, _: &VersionVector) -> bool {
         true
     }
 

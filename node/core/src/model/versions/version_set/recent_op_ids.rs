@@ -88,8 +88,8 @@ impl RecentOps {
     }
 
     /// Replaces the segment by equal bytes in another buffer.
-    pub(crate) fn share_segment_buffer(&mut self, bytes: Bytes) {
-        self.segment.share_equal_buffer(bytes);
+    pub(crate) fn replace_segment_buffer(&mut self, bytes: Bytes) {
+        self.segment.replace_backing_buffer(bytes);
     }
 
     /// Returns an upper bound of the number of ids.
@@ -217,7 +217,7 @@ impl RecentOps {
     /// Ids from around `now_ms` are kept even if the list has later times, which result from a wrong or
     /// corrected clock. A node that does not know the cluster's time passes zero, so that no id ages out.
     pub(crate) fn evict_oldest(&mut self, now_ms: u64) {
-        if !self.is_segment_rebuild_due() {
+        if !self.is_tail_flush_due() {
             return;
         }
         let mut ops: Vec<_> = self.iter().collect();
@@ -250,7 +250,7 @@ impl RecentOps {
 
     /// True if the tail should be flushed into a new segment. The ids' hashes trigger this, so replicas with
     /// different histories flush at the same write, and end up with identical segments.
-    fn is_segment_rebuild_due(&self) -> bool {
+    fn is_tail_flush_due(&self) -> bool {
         if self.segment.is_empty() {
             return self.tail.len() >= SEGMENT_OPS_MIN;
         }

@@ -119,7 +119,7 @@ impl ReadOp {
             .min(self.usable_fallback_count(cx));
         lacking
             .saturating_sub(usable_fallbacks)
-            .max(usize::from(self.lacks_required_fallback_value()))
+            .max(usize::from(self.has_only_empty_fallbacks()))
     }
 
     /// True if only fallbacks have responded, and the caller relies on a "not found" result. Fallbacks cannot
@@ -129,7 +129,7 @@ impl ReadOp {
     }
 
     /// True if the read can succeed only with a value from a fallback, and no node has sent a value.
-    pub(super) fn lacks_required_fallback_value(&self) -> bool {
+    pub(super) fn has_only_empty_fallbacks(&self) -> bool {
         let has_value = |versions: &VersionSet| versions.live_values(0).next().is_some();
         self.cannot_prove_absence() && !self.fetched_version_sets().any(has_value)
     }
@@ -145,7 +145,7 @@ impl ReadOp {
         let needed = match self.usable_fallback_count(cx) {
             0 => 0,
             // A write uses up to one fallback for each owner, and any of these fallbacks may hold a value.
-            _ if self.lacks_required_fallback_value() => self.quorum.owners().len(),
+            _ if self.has_only_empty_fallbacks() => self.quorum.owners().len(),
             usable_fallbacks => usable_fallbacks,
         };
         if self.fallback_response_count() >= needed {

@@ -75,12 +75,12 @@ struct RepairPlan {
 impl ReadOp {
     /// Repairs the replicas whose responses lack part of `merged`. The read waits for these repairs
     /// if a later majority read might otherwise miss its result.
-    pub(super) fn repair_stale(&mut self, cx: &mut Cx<'_>, merged: VersionSet) -> Flow {
+    pub(super) fn repair_and_reply(&mut self, cx: &mut Cx<'_>, merged: VersionSet) -> Flow {
         let RepairPlan {
             mut holders,
             mut stale,
         } = plan_repair(self.replica_responses(&merged), &merged);
-        let recovery = self.can_recover_corrupt_local(cx);
+        let recovery = self.can_recover_local_record(cx);
         if recovery && !stale.contains(&cx.cluster.me) {
             holders.remove(&cx.cluster.me);
             stale.push(cx.cluster.me);
@@ -216,14 +216,14 @@ impl ReadOp {
                 .siblings()
                 .any(|(of, sibling)| of == dot && sibling.value.is_none())
         };
-        !self.nodes_that_reported_change().is_empty()
+        !self.feed_notifier_nodes().is_empty()
             && versions
                 .siblings()
                 .any(|(dot, sibling)| sibling.value.is_some() && is_removed(dot))
     }
 
     /// True if the local record is corrupt, and every other replica, in every site, has responded since.
-    fn can_recover_corrupt_local(&self, cx: &Cx<'_>) -> bool {
+    fn can_recover_local_record(&self, cx: &Cx<'_>) -> bool {
         // A former owner's cleanup may have ended, and nothing would then remove a recovered record.
         self.is_local_suspect
             && self.corruption_id.is_some()

@@ -47,7 +47,7 @@ impl RecordSender {
         }
     }
 
-    pub(super) fn replace_record_to_send(&mut self, cx: &Cx<'_>, record: &Bytes) {
+    pub(super) fn set_outgoing_record(&mut self, cx: &Cx<'_>, record: &Bytes) {
         self.record = record.clone();
         self.gc_epoch = cx.replica.gc_epoch(self.key.token);
     }
@@ -77,7 +77,7 @@ impl RecordSender {
                     let handle = OpHandle::from_rpc_id(self.rpc);
                     cx.out
                         .activity
-                        .on_peer_or_disk_call(handle, node, CallKind::Write);
+                        .on_call_started(handle, node, CallKind::Write);
                 }
                 remote.entry(cluster.site_of(node)).or_default().push(node);
             } else {

@@ -9,13 +9,13 @@ use crate::cli::failure::Failure;
 
 /// An always empty set of encryption keys, because this build does not support encryption.
 #[derive(Debug, Default)]
-pub(crate) struct BackupKeys;
+pub(crate) struct EncryptionKeys;
 
 #[expect(
     clippy::unused_self,
     reason = "the methods mirror those of a build with the feature"
 )]
-impl BackupKeys {
+impl EncryptionKeys {
     /// Fails if any key is given, so that a request for encryption never produces a plaintext backup.
     pub(crate) fn from_args(to: &RecipientArgs, identities: &[PathBuf]) -> Result<Self, Failure> {
         if to.recipient.is_empty() && to.recipients_file.is_empty() && identities.is_empty() {

@@ -20,12 +20,12 @@ const HEADER_LINES_MAX: usize = RECIPIENTS_MAX * 8;
 
 /// The public keys to which a command encrypts, and the private keys with which it decrypts.
 #[derive(Default)]
-pub(crate) struct BackupKeys {
+pub(crate) struct EncryptionKeys {
     recipients: BTreeMap<String, Box<dyn Recipient + Send + Sync>>,
     identities: Vec<Box<dyn Identity + Send + Sync>>,
 }
 
-impl BackupKeys {
+impl EncryptionKeys {
     /// Reads and validates all keys. Error messages never include a key, because it may be private.
     pub(crate) fn from_args(to: &RecipientArgs, identities: &[PathBuf]) -> Result<Self, Failure> {
         let mut keys = Self::default();
@@ -159,7 +159,7 @@ impl BackupKeys {
     }
 }
 
-impl fmt::Debug for BackupKeys {
+impl fmt::Debug for EncryptionKeys {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_set().entries(self.recipients.keys()).finish()
     }
@@ -171,7 +171,7 @@ mod tests {
 
     #[test]
     fn decrypt_reads_largest_header_and_truncated_prefix() {
-        let mut keys = BackupKeys::default();
+        let mut keys = EncryptionKeys::default();
         for _ in 0..RECIPIENTS_MAX {
             let identity = age::pq::Identity::generate();
             keys.add_recipient(&identity.to_public().to_string())

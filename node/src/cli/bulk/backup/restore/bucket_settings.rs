@@ -115,7 +115,7 @@ pub(super) async fn create_bucket(
 
 /// Returns a number above every strong version that the original cluster has issued, even after the backup.
 /// Versions serve as fencing tokens, so they must never decrease. `here` is the destination cluster's bound.
-pub(super) fn safe_strong_version_floor(
+pub(super) fn version_floor_after_restore(
     backup: &BucketInfo,
     here: VersionBound,
     now_ms: u64,
@@ -203,11 +203,11 @@ mod tests {
             ..BucketInfo::default()
         };
         assert_eq!(
-            safe_strong_version_floor(&backup, bound(2, 3), 7),
+            version_floor_after_restore(&backup, bound(2, 3), 7),
             (1_256 << 32) + 7_000
         );
         assert_eq!(
-            safe_strong_version_floor(&backup, bound(1, 5_000), 7),
+            version_floor_after_restore(&backup, bound(1, 5_000), 7),
             (5_000 << 32) + 7_000
         );
     }

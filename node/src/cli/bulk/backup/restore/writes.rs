@@ -77,7 +77,7 @@ impl<'a> PendingRestoreWrites<'a> {
     }
 
     /// Lets pending writes make progress. Call it for every record of the backup, selected or not.
-    pub(super) async fn drive_pending_writes(
+    pub(super) async fn poll_writes_periodically(
         &mut self,
         counts: &mut RestoreCounts,
         totals: &mut BackupTotals,

@@ -74,7 +74,7 @@ impl PersistedHashes {
 
     /// True if a write to this bucket may store the hash of its leaf. The seal must list that bucket, and any
     /// other that may have records in the leaf. Otherwise a restart would not notice that one was dropped.
-    pub(super) fn may_persist_for_bucket(&self, bucket: BucketId) -> bool {
+    pub(super) fn may_persist_leaf_hash(&self, bucket: BucketId) -> bool {
         let next = self
             .pending_save
             .as_ref()

@@ -115,7 +115,7 @@ impl DerivedTable for MerkleForest {
                 *self = Self::new(
                     &cluster.context_key,
                     cluster.me,
-                    cluster.gossip.data_dir_id_and_boot(),
+                    cluster.gossip.own_process_identity(),
                     self.depth,
                 );
             }
@@ -149,7 +149,7 @@ impl DerivedTable for MerkleForest {
                         PAGE_BYTES,
                     ),
                 ),
-                None => NextMaintenanceStep::Write(self.save_outdated_hashes(cx.replica)),
+                None => NextMaintenanceStep::Write(self.build_leaf_hash_writes(cx.replica)),
             },
             MaintenanceTrigger::Scanned { page, more } => {
                 self.restore_hash_page(page, more, &cx.cluster.catalogue);
@@ -257,7 +257,7 @@ impl MerkleForest {
     ) {
         for (key, value) in items.iter().flatten() {
             match merkle_format::parse_tree_row(key, value) {
-                Some(TreeRow::Seal(check, buckets)) if self.is_validity_seal_current(check) => {
+                Some(TreeRow::Seal(check, buckets)) if self.is_stored_tree_trusted(check) => {
                     let replicas = buckets.into_iter().map(|(id, placement)| {
                         let id = BucketId(id);
                         bucket_stays_in_trie(catalogue, id, placement).then_some((id, placement))
@@ -322,19 +322,19 @@ impl MerkleForest {
     }
 
     /// Returns the first process that might trust the stored seal: this one or, if it is invalid, the next.
-    pub(crate) fn first_process_to_trust_hashes(&self) -> (NodeUuid, u64) {
+    pub(crate) fn boot_id_for_hash_restore(&self) -> (NodeUuid, u64) {
         let (uuid, boot) = self.process_id;
         (uuid, boot + u64::from(self.persisted.is_seal_invalid))
     }
 
     /// Returns true if this process or its predecessor wrote the seal, the marker that stored hashes
     /// are valid.
-    fn is_validity_seal_current(&mut self, check: u64) -> bool {
+    fn is_stored_tree_trusted(&mut self, check: u64) -> bool {
         let (uuid, boot) = self.process_id;
         let processes = [(uuid, boot), (uuid, boot.saturating_sub(1))];
         !self.persisted.is_seal_invalid
             && processes.into_iter().any(|process_id| {
-                self.hasher.stored_tree_check_value(process_id, self.depth) == check
+                self.hasher.stored_tree_fingerprint(process_id, self.depth) == check
             })
     }
 
@@ -350,7 +350,7 @@ impl MerkleForest {
         // writes to this record do not matter, because each write replaces the whole record.
         let certain = write.is_alone_in_leaf
             && self.is_leaf_up_to_date(leaf)
-            && self.persisted.may_persist_for_bucket(write.key.bucket);
+            && self.persisted.may_persist_leaf_hash(write.key.bucket);
         if !certain || matches!(write.durable, LocalRecord::Unreadable) {
             return None;
         }
@@ -372,7 +372,7 @@ impl MerkleForest {
 
     /// Returns the store writes for outdated leaf hashes and, if due, for the seal that marks them
     /// valid.
-    fn save_outdated_hashes(&mut self, replica: &Replica) -> Vec<Write> {
+    fn build_leaf_hash_writes(&mut self, replica: &Replica) -> Vec<Write> {
         assert!(
             self.persisted.pending_save.is_none(),
             "one batch of hashes is written at a time"
@@ -416,7 +416,7 @@ impl MerkleForest {
         if writes_seal {
             let check = self
                 .hasher
-                .stored_tree_check_value(self.process_id, self.depth);
+                .stored_tree_fingerprint(self.process_id, self.depth);
             writes.push(merkle_format::mark_trees_valid(
                 check,
                 self.placements
@@ -436,7 +436,7 @@ impl MerkleForest {
         writes
     }
 
-    /// Handles the completion of the batch from [`save_outdated_hashes`](Self::save_outdated_hashes).
+    /// Handles the completion of the batch from [`build_leaf_hash_writes`](Self::build_leaf_hash_writes).
     /// Returns the pause before the next one.
     fn on_hashes_saved(&mut self) -> Duration {
         let LeafHashWriteInFlight {

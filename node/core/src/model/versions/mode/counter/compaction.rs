@@ -19,7 +19,7 @@ impl Counter {
 
     /// True if [`Self::propose_compaction`] will find work for these `owners` once the entries are old
     /// enough.
-    pub(crate) fn has_compactable_part(&self, owners: &[NodeUuid]) -> bool {
+    pub(crate) fn has_compaction_work(&self, owners: &[NodeUuid]) -> bool {
         // Each owner's newest shard is still in use, and cannot be compacted.
         let open = owners
             .iter()
@@ -52,10 +52,10 @@ impl Counter {
             ..CompactedBase::default()
         };
         base.sums = self.sums_by_window(
-            self.compacted_shards(&base),
-            self.compacted_duplicates(&base),
+            self.shards_to_compact(&base),
+            self.duplicates_to_compact(&base),
         );
-        let is_new = !base.actors.is_empty() || self.compacted_duplicates(&base).next().is_some();
+        let is_new = !base.actors.is_empty() || self.duplicates_to_compact(&base).next().is_some();
         is_new.then_some(base)
     }
 
@@ -70,13 +70,13 @@ impl Counter {
             && !newer.any(|duplicate| duplicate.dots.iter().any(|dot| dot.actor == actor))
     }
 
-    fn compacted_shards<'a>(&'a self, base: &'a CompactedBase) -> impl Iterator<Item = &'a Shard> {
+    fn shards_to_compact<'a>(&'a self, base: &'a CompactedBase) -> impl Iterator<Item = &'a Shard> {
         base.actors
             .iter()
             .filter_map(|actor| self.shards.get(actor))
     }
 
-    fn compacted_duplicates<'a>(
+    fn duplicates_to_compact<'a>(
         &'a self,
         base: &'a CompactedBase,
     ) -> impl Iterator<Item = (&'a IncrementIdentity, &'a DuplicateIncrementDots)> {
@@ -86,18 +86,20 @@ impl Counter {
 
     /// Hashes the shards and duplicates that `base` replaces. `None` if this state does not match `base`.
     #[must_use]
-    pub fn compacted_part_hash(&self, base: &CompactedBase) -> Option<u128> {
+    pub fn compaction_input_hash(&self, base: &CompactedBase) -> Option<u128> {
         let is_idle = |actor: &Actor| self.is_shard_idle(*actor, base.upto_ms);
-        let sums =
-            self.sums_by_window(self.compacted_shards(base), self.compacted_duplicates(base));
+        let sums = self.sums_by_window(
+            self.shards_to_compact(base),
+            self.duplicates_to_compact(base),
+        );
         if !base.actors.iter().all(is_idle) || sums != base.sums {
             return None;
         }
         let mut hash = Xxh3::new();
         hash_compaction_round(&mut hash, self.base.round);
-        self.compacted_shards(base)
+        self.shards_to_compact(base)
             .for_each(|shard| hash_shard(&mut hash, shard));
-        self.compacted_duplicates(base)
+        self.duplicates_to_compact(base)
             .for_each(|duplicate| hash_duplicate_increment(&mut hash, duplicate));
         Some(hash.digest128())
     }

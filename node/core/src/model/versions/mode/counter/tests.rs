@@ -324,8 +324,8 @@ impl CounterModel {
                 .newest_actor_of(dot_allocator.uuid())
                 .is_some_and(|own| base.actors.contains(&own));
             counter
-                .compacted_part_hash(&base)
-                .filter(|part| Some(*part) == first.compacted_part_hash(&base) && !is_counting)?;
+                .compaction_input_hash(&base)
+                .filter(|part| Some(*part) == first.compaction_input_hash(&base) && !is_counting)?;
             counter.voted_round = base.round;
             replica.store(counter);
         }

@@ -53,7 +53,7 @@ pub(crate) fn renew(
         dot, version_set, ..
     } = &mut coordinated
     {
-        version_set.convert_to_renewal(*dot, now_ms);
+        version_set.apply_as_ttl_renewal(*dot, now_ms);
     }
     Ok(coordinated)
 }
@@ -101,7 +101,7 @@ impl Sibling {
 impl VersionSet {
     /// Turns the new version under `dot` into a renewal: values that are live at `now_ms` take its expiry.
     /// Its operation is remembered, so that a retry is not applied again.
-    pub(crate) fn convert_to_renewal(&mut self, dot: Dot, now_ms: u64) {
+    pub(crate) fn apply_as_ttl_renewal(&mut self, dot: Dot, now_ms: u64) {
         let Some(at) = self.index_of_dot(dot) else {
             return;
         };
@@ -121,7 +121,7 @@ impl VersionSet {
     }
 
     /// Returns the renewed versions of both states. Call it before a merge drops duplicates.
-    pub(super) fn renewed_versions_of_both(&self, other: &Self) -> Vec<Sibling> {
+    pub(super) fn collect_ttl_renewals(&self, other: &Self) -> Vec<Sibling> {
         let both = self
             .siblings()
             .chain(other.siblings())
@@ -132,7 +132,7 @@ impl VersionSet {
     }
 
     /// Gives each version the latest of its `renewals`. Returns true if one changed.
-    pub(super) fn apply_renewals(&mut self, renewals: &[Sibling]) -> bool {
+    pub(super) fn apply_ttl_renewals(&mut self, renewals: &[Sibling]) -> bool {
         let rank = |sibling: &Sibling| (sibling.expiry_merge_priority(), sibling.value.is_none());
         let mut changed = false;
         for (_, ours) in &mut self.siblings {

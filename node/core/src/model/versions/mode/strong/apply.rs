@@ -114,7 +114,7 @@ pub struct StrongCommand {
     /// rejected, the key then remembers the rejection, so that every attempt gets the same response.
     pub may_run_elsewhere: bool,
     /// Evidence that this is not the retry of an operation whose id the key has already forgotten.
-    pub dedup_proof: NotARetryProof,
+    pub dedup_proof: RetryDedupEvidence,
     /// When the client first sent the operation, in Unix milliseconds; the same in every attempt. Zero
     /// if unknown.
     pub sent_ms: u64,
@@ -126,7 +126,7 @@ pub struct StrongCommand {
 /// evidence is the list of operations that the key remembered when the request arrived. A key forgets
 /// oldest first: while it remembers one of these, it has forgotten nothing that was applied later.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum NotARetryProof {
+pub enum RetryDedupEvidence {
     /// The key's state has not changed since the request arrived, so no operation id was forgotten meanwhile.
     StateUnchanged,
     /// Identifies, by the hashes of their ballots, the operations that the key remembered when the
@@ -173,12 +173,12 @@ impl StrongState {
             return false;
         }
         let known = match &command.dedup_proof {
-            NotARetryProof::StateUnchanged => true,
-            NotARetryProof::OpsAtArrival(ballot_hashes) => self
+            RetryDedupEvidence::StateUnchanged => true,
+            RetryDedupEvidence::OpsAtArrival(ballot_hashes) => self
                 .ops
                 .iter()
                 .any(|known| ballot_hashes.contains(&known.ballot_hash)),
-            NotARetryProof::SendTimeOnly => false,
+            RetryDedupEvidence::SendTimeOnly => false,
         };
         // Every other operation that was dropped was sent no later than `dedup_horizon_ms`, so a command that
         // was sent later is not one of them.

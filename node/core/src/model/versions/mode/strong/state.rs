@@ -107,7 +107,7 @@ impl StrongState {
         if excess == 0 {
             return;
         }
-        // The writer table skips operations, so it cannot support a `NotARetryProof` and needs no ballot
+        // The writer table skips operations, so it cannot support a `RetryDedupEvidence` and needs no ballot
         // hashes.
         let leaving = self.ops.drain(..excess).map(|recorded| RecordedOp {
             ballot_hash: 0,

@@ -95,7 +95,7 @@ impl OpIdSegment {
     }
 
     /// Replaces the bytes by equal ones in another buffer.
-    pub(super) fn share_equal_buffer(&mut self, bytes: Bytes) {
+    pub(super) fn replace_backing_buffer(&mut self, bytes: Bytes) {
         debug_assert_eq!(self.bytes, bytes);
         self.bytes = bytes;
     }

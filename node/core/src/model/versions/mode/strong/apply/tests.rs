@@ -22,7 +22,7 @@ fn command(id: u128, update: Update) -> StrongCommand {
         expires_at_ms: None,
         value_bytes_max: 100,
         may_run_elsewhere: false,
-        dedup_proof: NotARetryProof::StateUnchanged,
+        dedup_proof: RetryDedupEvidence::StateUnchanged,
         sent_ms: 0,
         keeps_expiry: false,
         content_type: None,
@@ -161,7 +161,7 @@ fn retry_returns_original_outcome() {
     assert_eq!(key.run(&add, NOW_MS), incremented(1, 1));
     assert_eq!(key.new_op(Update::Increment(5)), incremented(2, 6));
     let retry = StrongCommand {
-        dedup_proof: NotARetryProof::SendTimeOnly,
+        dedup_proof: RetryDedupEvidence::SendTimeOnly,
         ..add.clone()
     };
     assert_eq!(key.run(&retry, NOW_MS), incremented(1, 1));
@@ -212,15 +212,15 @@ fn retry_of_evicted_op_returns_unknown_outcome() {
         ..add.clone()
     };
     assert_eq!(
-        key.run(&retry(NotARetryProof::SendTimeOnly), NOW_MS),
+        key.run(&retry(RetryDedupEvidence::SendTimeOnly), NOW_MS),
         OpResult::Unknown
     );
     let sent = |sent_ms| StrongCommand {
         sent_ms,
-        ..retry(NotARetryProof::SendTimeOnly)
+        ..retry(RetryDedupEvidence::SendTimeOnly)
     };
     assert_eq!(key.run(&sent(NOW_MS), NOW_MS), OpResult::Unknown);
-    let arrived = NotARetryProof::OpsAtArrival(known);
+    let arrived = RetryDedupEvidence::OpsAtArrival(known);
     assert_eq!(key.run(&retry(arrived), NOW_MS), incremented(81, 81));
 }
 
@@ -235,7 +235,7 @@ fn op_sent_after_dedup_horizon_is_applied() {
         key
     };
     let retry = |sent_ms| StrongCommand {
-        dedup_proof: NotARetryProof::SendTimeOnly,
+        dedup_proof: RetryDedupEvidence::SendTimeOnly,
         sent_ms,
         ..command(7, Update::Increment(1))
     };
