@@ -123,12 +123,8 @@ pub(super) fn boot(
     log_store_recovery(&config.data_dir, &opened);
     bootstrap::check_data_dir_version(config, &engine)?;
     split_brain_recovery::fail_if_marked_as_clone(&config.data_dir)?;
-    split_brain_recovery::recover_from_split_brain(
-        config,
-        &mut engine,
-        &joiner,
-        clock.now().wall_ms,
-    )?;
+    let now_ms = clock.now().wall_ms;
+    split_brain_recovery::recover_from_split_brain(config, &mut engine, &joiner, now_ms)?;
     let site = bootstrap::check_or_record_site(config, &engine, &me.site)?;
     let discovered = bootstrap::discover_cluster(
         config,
