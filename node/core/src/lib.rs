@@ -22,13 +22,13 @@
 //!
 //! ```
 //! use quorate_core::model::versions::{
-//!     ApplyOutcome, DotAllocator, OpId, VersionSet, VersionWrite, apply_client_write,
+//!     ClientWriteOutcome, DotAllocator, OpId, VersionSet, ClientPutOrDelete, apply_client_write,
 //! };
 //! use quorate_ring::NodeUuid;
 //!
 //! /// Writes `value` on behalf of a client that has read `state`.
 //! fn put(node: &mut DotAllocator, state: &VersionSet, id: u128, value: &'static str) -> VersionSet {
-//!     let write = VersionWrite {
+//!     let write = ClientPutOrDelete {
 //!         op: OpId { principal: 1, id },
 //!         context: state.context(),
 //!         value: Some(value.into()),
@@ -37,7 +37,7 @@
 //! #       expires_at_ms: None, timestamp: None, retry: Default::default(), now_ms: 1,
 //!     };
 //!     match apply_client_write(Some(state), node, write) {
-//!         ApplyOutcome::NewVersion { version_set, .. } => version_set,
+//!         ClientWriteOutcome::NewVersion { version_set, .. } => version_set,
 //!         other => panic!("no version was created: {other:?}"),
 //!     }
 //! }

@@ -23,7 +23,7 @@
 //!
 //! let incr = command::lookup_and_check_arity(&argv).expect("INCR is supported");
 //! assert!(incr.may_write());
-//! assert_eq!(incr.single_queue_key(&argv), Some(&"visits".into()));
+//! assert_eq!(incr.sole_key(&argv), Some(&"visits".into()));
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
