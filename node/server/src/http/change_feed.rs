@@ -168,8 +168,8 @@ pub(super) async fn handle_feed_request(
             .run_until_cancelled(web.stop.run_until_cancelled(sending))
             .await;
         if outcome.is_none() {
-            let error = revoked_or_expired_error().json();
-            let text = format!("event: error\ndata: {error}\n\n");
+            let error = revoked_or_expired_error();
+            let text = format!("event: error\ndata: {}\n\n", error.json());
             send_with_timeout(&mut sender, text).await;
         }
         drop(permit);
