@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn confidence_interval_contains_true_ratio_and_excludes_one() {
+    fn confidence_interval_contains_true_speedup_and_rules_out_no_change() {
         let Ratio { ratio, interval } = bootstrap_ratio(
             &noisy_samples(1, 100.0, 60),
             &noisy_samples(2, 120.0, 60),
@@ -399,7 +399,7 @@ mod tests {
     }
 
     #[test]
-    fn comparison_needs_five_samples_and_prefers_whole_runs() {
+    fn comparison_needs_five_samples_and_uses_runs_as_samples_if_it_has_five() {
         let short = run(&noisy_samples(1, 1_000.0, 4), 500.0);
         let compared = compare(slice::from_ref(&short), slice::from_ref(&short));
         assert_eq!(compared.metrics[0].verdict(), "too few samples");

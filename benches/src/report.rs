@@ -393,7 +393,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn publish_reports_unwritable_file_and_writes_other_output() {
+    fn unwritable_report_file_is_an_error_but_other_report_is_still_written() {
         let dir = tempfile::tempdir().unwrap();
         let (good, bad) = (dir.path().join("good"), dir.path().join("missing/bad"));
         for (json, report, written) in [(&good, &bad, "null\n"), (&bad, &good, "page")] {

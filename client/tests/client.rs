@@ -57,7 +57,7 @@ fn write_ack() -> Reaction {
 }
 
 #[tokio::test]
-async fn reads_spread_over_reported_number_of_replicas() {
+async fn reads_spread_over_as_many_replicas_as_get_response_reports() {
     let contacted = Arc::new(Mutex::new(BTreeSet::new()));
     let record = contacted.clone();
     let react = handler(move |node, _| {
@@ -438,7 +438,7 @@ async fn node_error_takes_precedence_over_connection_errors() {
 }
 
 #[tokio::test]
-async fn delete_with_failed_read_advises_explicit_context() {
+async fn delete_advises_passing_context_if_its_own_read_of_key_fails() {
     let cluster = MockCluster::start(
         1,
         handler(|_, _| {

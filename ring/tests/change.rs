@@ -225,7 +225,7 @@ fn bucket_catalogue_survives_ring_changes() {
 }
 
 #[test]
-fn member_votes_only_with_its_registered_data_directory() {
+fn member_votes_only_with_data_dir_recorded_in_config() {
     let stable = initial_config(3, 8);
     let node = member(0).id;
     let other = NodeUuid::new(99);
@@ -285,7 +285,7 @@ fn with_directories(config: &ClusterConfig) -> ClusterConfig {
 }
 
 #[test]
-fn suspended_member_cannot_vote_until_directory_is_registered() {
+fn rebuilding_member_cannot_vote_until_config_records_its_new_data_dir() {
     let stable = with_directories(&initial_config(3, 8));
     let node = member(0).id;
     let other = NodeUuid::new(99);

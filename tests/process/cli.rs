@@ -146,7 +146,7 @@ fn binary_keys_can_be_written_listed_and_deleted() {
 }
 
 #[test]
-fn context_last_uses_context_of_previous_response() {
+fn context_option_last_reuses_context_of_previous_command() {
     let dev = DevCluster::shared_with_bucket("recent");
     let last = |value| ["put", "recent", "k", value, "--context", "last"];
     dev.fails(2, "bad_context", &last("too soon"));

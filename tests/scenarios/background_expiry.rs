@@ -136,7 +136,7 @@ fn values_expire_after_restart_with_one_owner_down() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn due_work_rows_follow_ring_change_and_bucket_drop() {
+fn expiry_schedule_follows_ring_change_and_bucket_drop() {
     let mut cluster = cluster_with_bucket(612, Mode::Siblings);
     put(&mut cluster, 0..40, Some(86_400_000));
     let digest = cluster.stage(0, &[(NodeChange::Leave, 1)]);

@@ -159,7 +159,7 @@ fn cut_last_node(cluster: &mut TestCluster, cut: bool) {
 }
 
 #[test]
-fn bulk_load_is_hidden_until_swap_and_rolls_back_once() {
+fn bulk_load_is_hidden_until_swapped_in_and_can_be_rolled_back_once() {
     let cluster = &mut with_old_generation(6_100, 0, 3);
     let context = get(cluster, 0, "b", "a").unwrap().context;
     let bulk_load = begin_bulk_load(cluster, "new");
@@ -195,7 +195,7 @@ fn bulk_load_is_hidden_until_swap_and_rolls_back_once() {
 }
 
 #[test]
-fn listing_continues_in_old_bucket_generation_after_swap() {
+fn open_listing_continues_in_old_contents_after_bulk_load_replaces_them() {
     let cluster = &mut with_old_generation(6_101, 0, 3);
     let first = list(cluster, Bytes::new(), 2);
     let empty = begin_bulk_load(cluster, "empty");
@@ -205,7 +205,7 @@ fn listing_continues_in_old_bucket_generation_after_swap() {
 }
 
 #[test]
-fn partitioned_write_to_old_generation_survives_two_swaps() {
+fn cut_off_write_to_replaced_bucket_contents_survives_two_more_bulk_loads() {
     let mut cluster = with_old_generation(6_102, 0, 5);
     cut_last_node(&mut cluster, true);
     let old = swap_in(&mut cluster, "first").kept()[0].contents.clone();
@@ -255,7 +255,7 @@ fn put_guarded(
 }
 
 #[test]
-fn write_with_stale_bulk_load_ticket_or_bucket_id_is_rejected() {
+fn write_to_superseded_bulk_load_or_replaced_bucket_is_rejected() {
     let cluster = &mut with_old_generation(6_120, 0, 3);
     let show = cluster.start_bucket(0, BucketRequest::Show { name: "b".into() });
     let old = WriteGuard::BucketId(cluster.await_bucket(show).unwrap().id.unwrap());
@@ -283,7 +283,7 @@ fn write_with_stale_bulk_load_ticket_or_bucket_id_is_rejected() {
 }
 
 #[test]
-fn overlapping_bulk_loads_get_distinct_tickets() {
+fn concurrently_started_bulk_loads_get_distinct_ids() {
     let cluster = &mut with_old_generation(6_121, 0, 3);
     let begin = BucketChange::Load(BulkLoadChange::Begin {
         source: "one".into(),
@@ -304,7 +304,7 @@ fn overlapping_bulk_loads_get_distinct_tickets() {
 }
 
 #[test]
-fn bulk_load_resumes_only_same_source_and_swaps_only_latest() {
+fn bulk_load_resumes_only_from_same_source_and_only_latest_can_be_swapped_in() {
     let cluster = &mut with_old_generation(6_104, 0, 3);
     let [first, again, other] =
         ["one", "one", "two"].map(|source| begin_bulk_load(cluster, source));
@@ -338,7 +338,7 @@ fn abandoned_bulk_load_expires_and_unblocks_writes() {
 }
 
 #[test]
-fn hidden_bucket_generations_move_with_ring_change() {
+fn ring_change_moves_unfinished_bulk_load_and_contents_kept_for_rollback() {
     let mut cluster = with_old_generation(6_106, 2, 1);
     let old = swap_in(&mut cluster, "first").kept()[0].contents.clone();
     let bulk_load = begin_bulk_load(&mut cluster, "second");

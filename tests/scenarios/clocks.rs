@@ -138,7 +138,7 @@ fn expiry_does_not_resurrect_overwritten_value() {
 /// A node may issue timestamps only after persisting an upper bound for them, its timestamp lease.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn first_write_after_restart_waits_for_timestamp_lease() {
+fn first_write_after_restart_waits_until_timestamp_bound_is_on_disk() {
     let mut cluster = lww_cluster(70);
     let a = cluster.owner(KEY, 0);
     cluster.world.crash(a, None);
@@ -154,7 +154,7 @@ fn first_write_after_restart_waits_for_timestamp_lease() {
 /// The later write must win: the client may have abandoned the delayed one and written through another node.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn write_delayed_by_timestamp_lease_loses_to_later_write() {
+fn lww_write_delayed_by_node_startup_loses_to_later_write() {
     let mut options = Options::fault_free(71);
     options.lww = true;
     options.sloppy = true;

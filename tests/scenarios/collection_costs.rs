@@ -230,7 +230,7 @@ fn lose_until_repaired(
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn replicas_are_not_converged_while_merkle_leaf_backs_off() {
+fn postponed_repair_of_large_collection_is_reported_as_difference() {
     let mut options = Options::fault_free(4);
     options.disk.read_mean = 50_000_000;
     let mut cluster = with_collection(options);

@@ -331,7 +331,7 @@ fn former_owner_shard_is_compacted_without_write_or_scrub() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn fast_clock_delays_counter_compaction_only_if_unconfirmed() {
+fn fast_clock_delays_counter_compaction_only_if_used_before_peers_correct_it() {
     let mut options = Options::fault_free(1);
     options.limits.tombstone_age = Duration::from_secs(5);
     options.limits.gc_interval = Duration::from_secs(1);

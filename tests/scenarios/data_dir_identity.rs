@@ -118,7 +118,7 @@ fn cloned_data_dir_gets_new_uuid() {
 /// new directory only from `b` itself. It must accept the directory, and count acknowledgements from `b`.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn reopened_new_data_dir_is_accepted_by_returning_member() {
+fn member_that_missed_data_dir_replacement_of_peer_accepts_new_data_dir() {
     let mut cluster = TestCluster::new(390);
     let a = cluster.owner(KEY, 0);
     let b = cluster.owner(KEY, 1);

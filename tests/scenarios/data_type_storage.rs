@@ -302,7 +302,7 @@ fn ttl_renewal_revives_no_expired_or_deleted_value() {
 }
 
 #[test]
-fn retried_increment_changes_hash_and_is_not_compacted_early() {
+fn retried_increment_changes_counter_hash_and_is_not_compacted_early() {
     let count = |resent| {
         apply(
             &mut with_bucket(Mode::Counter, false),

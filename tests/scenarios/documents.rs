@@ -364,7 +364,7 @@ fn strict_resent_patch_wins_despite_older_op_id() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn crossing_patch_retries_keep_field_value() {
+fn patches_retried_in_each_others_site_do_not_erase_field() {
     let mut fixture = DocumentFixture::partitioned_sites(json!({}));
     let first = fixture.patch(EU, json!({"a": 1}));
     let second = fixture.patch(US, json!({"a": 2}));
@@ -508,7 +508,7 @@ fn gc_purges_deleted_and_expired_documents_but_not_empty_ones() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn all_sites_write_reads_from_all_sites_first() {
+fn write_to_all_sites_first_reads_changes_made_in_other_site() {
     for is_conditional in [false, true] {
         let mut fixture = DocumentFixture::partitioned_sites(json!({"a": 1}));
         let context = fixture.get(EU).context;

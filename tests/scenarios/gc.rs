@@ -337,7 +337,7 @@ fn gc_waits_for_former_member_with_hint() {
 /// collection of such keys must still work, and their versions must keep rising.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn strong_versions_above_floor_keep_increasing_across_gc() {
+fn very_high_strong_versions_keep_increasing_across_gc() {
     const FLOOR: u64 = 1 << 50;
     let bucket = "locks";
     let key = Bytes::from_static(b"0");

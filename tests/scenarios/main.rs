@@ -5,23 +5,23 @@
 //! | cases | where |
 //! |---|---|
 //! | 1, 3, 5, 12, 19, 21, 26, 31, 42 | here |
-//! | 23, 24, 25, 27, 28, 29 | `disk_faults`; 25 also `maintenance` |
+//! | 23, 24, 25, 27, 28, 29 | `disk_faults`; 25 also `scrub_and_verify` |
 //! | 2, 35 | `clocks` |
 //! | 7, 39, 48 | `data_dir_identity` |
 //! | 18, 32, 44, 45 | `network` |
-//! | 43, 46, 50 | `clients` |
+//! | 43, 46, 50 | `misbehaving_clients` |
 //! | retries on busy keys; clients' clocks | `retries` |
 //! | session reads from stale replicas | `sessions` |
 //! | requests while replicas are down | `availability` |
 //! | both sides of a network partition | `network_partitions` |
-//! | grants and revocations | `access` |
+//! | grants and revocations | `access_revocation` |
 //! | bulk loads | `bulk_loads` |
 //! | keys from backups | `restores` |
 //! | several sites | `sites` |
-//! | large clusters | `scale` |
+//! | large clusters | `large_clusters` |
 //! | paths that few seeds reach | `rare_path_regressions` |
 //! | large values | `reads` |
-//! | delta replication | `deltas` |
+//! | delta replication | `delta_replication` |
 //! | strong keys while members join, leave, and are lost | `strong_keys` |
 //! | 8, 30 | no scenario: oracles W4 and W5 in every run, mutant `merge_by_overwrite` |
 //! | 20, 22, 49 | real files: the store's conformance suite, golden files |
@@ -30,7 +30,7 @@
 //! | 9 | no scenario: oracle W7 in every run, mutant `hint_deleted_on_send` |
 //! | 11, 13, 36 to 38 | `ring_changes`; 37 also `buckets` |
 //! | 6, 33, 44 | `gc` |
-//! | 7, 34, 48 after garbage collection | `quarantine` |
+//! | 7, 34, 48 after garbage collection | `stale_data_quarantine` |
 //! | 34 for a former member | `gc` |
 //! | 41 | `counters`, and the counter oracle in every run with counters |
 //! | JSON that merges field by field | `documents` |

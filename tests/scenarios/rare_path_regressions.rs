@@ -200,7 +200,7 @@ fn join_resumes_transfers_after_restart() {
 /// must be stored only after that quarantine.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn rejoining_node_does_not_quarantine_postponed_writes() {
+fn wiped_rejoining_node_does_not_set_aside_new_writes_as_stale() {
     let mut options = Options::fault_free(607);
     options.nodes = 4;
     options.workload.keys = 100;

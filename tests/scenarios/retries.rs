@@ -375,7 +375,7 @@ fn old_op_id_date_does_not_backdate_record() {
 }
 
 #[test]
-fn condition_failure_is_definite_only_if_recorded() {
+fn failed_condition_is_marked_definite_only_for_resent_strong_write() {
     for mode in [Mode::Siblings, Mode::Strong] {
         let mut key = RetryFixture::new(mode, 0);
         key.write_many(1);

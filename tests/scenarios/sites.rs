@@ -419,7 +419,7 @@ fn remote_acks_do_not_count_for_local_quorum() {
 }
 
 #[test]
-fn relay_ack_does_not_count_for_its_whole_site() {
+fn ack_of_one_remote_node_does_not_count_as_quorum_of_its_site() {
     let mut cluster = two_sites();
     (US + 1..6).for_each(|node| cluster.world.crash(node, None));
     let (error, _) = put(&mut cluster, EU, LWW_BUCKET, Some(Sites::All));
@@ -619,7 +619,7 @@ fn wait_converged_ends_under_load_once_earlier_writes_replicate() {
 }
 
 #[test]
-fn node_registered_only_in_its_site_does_not_vote_on_ring() {
+fn node_whose_data_dir_only_own_site_has_accepted_does_not_vote_on_ring() {
     let mut cluster = two_sites();
     let restarted = EU + 1;
     for node in US..6 {

@@ -30,7 +30,7 @@ fn snapshot_then_gc(cluster: &mut TestCluster, position: usize) -> DiskImage {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn data_dir_from_before_gc_is_quarantined() {
+fn records_of_data_dir_restored_from_before_gc_are_set_aside() {
     let mut cluster = eager_gc_cluster(480);
     let a = cluster.owner(KEY, 0);
     let backup = snapshot_then_gc(&mut cluster, 0);
@@ -50,7 +50,7 @@ fn data_dir_from_before_gc_is_quarantined() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn quarantine_retries_failed_scan() {
+fn stale_records_are_set_aside_despite_failed_scan() {
     let mut cluster = eager_gc_cluster(480);
     let a = cluster.owner(KEY, 0);
     let backup = snapshot_then_gc(&mut cluster, 0);
@@ -95,7 +95,7 @@ fn data_dir_from_before_gc_never_serves_purged_keys() {
 /// collection.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn cloned_data_dir_from_before_gc_is_quarantined() {
+fn records_of_data_dir_cloned_before_gc_are_set_aside() {
     let mut cluster = eager_gc_cluster(482);
     let b = cluster.owner(KEY, 1);
     let copy = snapshot_then_gc(&mut cluster, 2);
@@ -112,7 +112,7 @@ fn cloned_data_dir_from_before_gc_is_quarantined() {
 /// A node that dies while it quarantines its records continues where it stopped.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn crash_during_quarantine_resurrects_no_keys() {
+fn crash_while_setting_stale_records_aside_resurrects_no_keys() {
     for pause in [1, 2, 5, 10, 20, 50, 100, 200, 500] {
         let mut cluster = eager_gc_cluster(483);
         let a = cluster.owner(KEY, 0);
@@ -136,7 +136,7 @@ fn crash_during_quarantine_resurrects_no_keys() {
 /// cluster later rejects as too old.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn write_survives_ack_from_data_dir_quarantined_later() {
+fn write_survives_ack_from_data_dir_later_rejected_as_stale() {
     let mut cluster = eager_gc_cluster(484);
     let a = cluster.owner(KEY, 0);
     let b = cluster.owner(KEY, 1);

@@ -392,7 +392,7 @@ fn accept_loss_works_locally_before_upgrade_is_finalized() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn large_refill_leaves_no_suspect_or_superseded_records() {
+fn refetch_of_large_lost_range_restores_all_records_and_discards_superseded_copies() {
     for mode in [Mode::Lww, Mode::Strong] {
         let mut fixture = GapFixture::new(mode, 3);
         let node = fixture.replicas[0];
@@ -580,7 +580,7 @@ fn strong_key_with_two_corrupt_replicas_needs_rebuild() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn new_replica_inherits_no_lost_range_while_intact_sources_start() {
+fn new_replica_waits_for_restarting_intact_replicas_instead_of_reporting_loss() {
     let mut fixture = GapFixture::new(Mode::Strong, 3);
     let replicas = fixture.replicas.clone();
     let others: Vec<_> = (0..5).filter(|node| !replicas.contains(node)).collect();

@@ -25,24 +25,24 @@ fn assert_no_violation(reports: &Reports) {
 }
 
 #[test]
-fn search_finds_lost_write_without_dot_rule_for_restarts() {
+fn search_finds_lost_write_if_actor_id_is_reused_after_restart() {
     assert_eq!(shortest_loss_without(NewActorReason::Restart), 7);
 }
 
 #[test]
-fn search_finds_lost_write_without_dot_rule_for_absent_keys() {
+fn search_finds_lost_write_if_actor_id_is_reused_for_absent_key() {
     assert_eq!(shortest_loss_without(NewActorReason::Absent), 6);
 }
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn search_finds_lost_write_without_dot_rule_for_lost_records() {
+fn search_finds_lost_write_if_actor_id_is_reused_after_record_loss() {
     assert_eq!(shortest_loss_without(NewActorReason::LostWrites), 9);
 }
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn search_finds_lost_write_without_dot_rule_for_received_records() {
+fn search_finds_lost_write_if_actor_id_is_reused_after_receiving_own_lost_write() {
     assert_eq!(shortest_loss_without(NewActorReason::ReceivedOwnDot), 9);
 }
 

@@ -2,7 +2,7 @@
 //!
 //! Three primaries and one fallback hold one key. Clients write with no context, or with one that they read
 //! at any node. A write is acknowledged when two nodes have it on disk. The nodes run the product's own
-//! `coordinate` and `receive`.
+//! `apply_client_write` and `merge_remote_state`.
 //!
 //! The search is breadth-first over all interleavings and visits each state once, so the first counterexample
 //! is a shortest one. The families of faults (hand-off and drop, a node that loses the key, a power cut

@@ -476,7 +476,7 @@ mod tests {
     }
 
     #[test]
-    fn dispatch_yields_between_groups_of_get_responses() {
+    fn connection_yields_to_other_tasks_between_groups_of_get_responses() {
         assert_eq!(
             dispatch_group_sizes(kind::GET_REPLY, GET_RESPONSES_PER_YIELD),
             [GET_RESPONSES_PER_YIELD]

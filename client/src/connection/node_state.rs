@@ -318,7 +318,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn failover_deadline_counts_from_start_of_shared_dial() {
+    fn failover_deadline_counts_from_start_of_shared_connection_attempt() {
         let link = NodeLink::new(None, "a:1".to_owned());
         let start = Instant::now();
         let late = start + 3 * SLOW_DIAL_FAILOVER_AFTER;

@@ -315,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn nearest_replica_coordinates_unless_degraded() {
+    fn nearest_replica_coordinates_unless_it_responds_much_slower() {
         // Each node's latency includes its wait for a replica in another zone.
         let at = |min_rtt: u32, latency: u32| Candidate {
             min_rtt: min_rtt * MS,

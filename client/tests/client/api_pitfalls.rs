@@ -180,7 +180,7 @@ async fn contradictory_write_conditions_are_rejected() {
 }
 
 #[tokio::test]
-async fn session_put_omits_unread_or_overridden_context() {
+async fn session_put_sends_no_context_after_failed_update_or_if_caller_passes_none() {
     let node = TwoSiblingsNode::start().await;
     let bucket = node.client.session().bucket("b");
     let failing = bucket.update_json("unseen", |texts: Vec<String>| texts.concat());

@@ -76,7 +76,7 @@ async fn document_with_conflicts_can_be_read_and_edited() {
 }
 
 #[tokio::test]
-async fn only_plain_put_overwrites_unread_document_fields() {
+async fn only_put_without_session_or_context_option_overwrites_unread_fields() {
     let (cluster, writes) = start();
     let client = cluster.client(LONG_TIMEOUT).await;
     let session = client.session().bucket("b");

@@ -218,7 +218,7 @@ async fn slow_key_listing_is_not_hedged() {
 }
 
 #[tokio::test]
-async fn query_skips_empty_pages_and_counts_buffered_items() {
+async fn query_skips_empty_pages_and_count_includes_items_already_fetched() {
     let store = MockStore::default();
     let cluster = MockCluster::start(
         1,

@@ -95,7 +95,7 @@ mod tests {
     use crate::error::ErrorCode;
 
     #[test]
-    fn upgrade_restores_the_fields_that_downgrade_removes() {
+    fn error_round_trips_through_format_of_release_0_4() {
         let error = |problem| ErrorBody::new(ErrorCode::Unavailable, problem);
         for sent in [
             error("key \"a. b\" is corrupt"),
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn upgrade_ignores_the_message_of_a_typed_error() {
+    fn error_with_typed_fields_is_not_parsed_as_release_0_4_message() {
         let sent =
             ErrorBody::new(ErrorCode::Conflict, "it was cancelled by its client").not_applied();
         let mut received = sent.clone();

@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn convergence_wait_ends_on_equal_roots_or_after_two_repair_rounds() {
+    fn convergence_wait_ends_on_equal_merkle_roots_or_after_two_repair_rounds() {
         assert_eq!(converges_at(|_, report| report.converged = true), Some(0));
         assert_eq!(converges_at(|_, _| {}), Some(2));
         assert_eq!(

@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn feed_parts_cover_all_tokens_and_split_exactly() {
+    fn feed_parts_cover_whole_hash_range_and_subdivide_without_overlap() {
         let tokens = |text: &str| text.parse().ok().and_then(FeedPart::tokens);
         assert_eq!(tokens("1/1"), Some((0, u64::MAX)));
         let [first, second, third, fourth] =

@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn writer_issues_sequential_op_ids_until_exhausted() {
+    fn op_ids_are_sequential_until_counter_overflows_and_new_sequence_starts() {
         let mut writers = OpIdAllocator::default();
         for number in 0..=0xffff {
             let id = writers.allocate_op_id(0x0123_4567_89ab, || u64::MAX);
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn writer_is_retired_if_its_write_may_be_retried() {
+    fn op_id_sequence_is_abandoned_if_its_last_write_may_be_retried() {
         let error = |code| Response::Error(ErrorBody::new(code, ""));
         for (response, is_reused) in [
             (written(false), true),

@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn down_report_only_marks_recently_active_member_suspect() {
+    fn gossip_does_not_mark_member_down_that_was_recently_heard_from() {
         let start = Instant::START;
         let process = (NodeUuid::new(1), 1);
         let peers = [2, 3].map(NodeId::new);

@@ -100,7 +100,7 @@ pub(crate) struct Cluster {
     pub(crate) pending_members: LiteMap<NodeId, PendingMember>,
     /// The nodes whose join an admin has staged.
     staged_joins: BTreeSet<NodeId>,
-    /// The nodes from which only join requests are accepted; see `admission`.
+    /// The nodes from which only join requests are accepted; see `node_admission`.
     unadmitted: BTreeSet<NodeId>,
     /// The changed addresses of members, and the nodes that an operator has removed.
     pub(crate) addresses: AddressBook,

@@ -759,7 +759,7 @@ fn reply_to_all<W>(
 }
 
 /// Fails these commands and transactions with `error`. Those that only read never get the error
-/// `WITHOUT_SAMPLES` (outcome unknown), because they have changed nothing.
+/// `UNKNOWN` (outcome unknown), because they have changed nothing.
 fn fail_command_groups<W>(
     jobs: Vec<AtomicCommandGroup<W>>,
     error: &Reply,

@@ -65,7 +65,7 @@ use crate::{
     access::{ConnectionRegistry, bearer_token::TokenVerifier},
     config::error::ServeError,
     disk::{
-        corruption_evidence::{CorruptionEvidence, add_to_corrupt_record_count},
+        corruption_leftovers::{CorruptionEvidence, add_to_corrupt_record_count},
         reader_threads::{ReadResult, Readers},
         store_thread::StoreHandle,
         watchdog::Watchdog,

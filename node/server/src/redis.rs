@@ -12,19 +12,19 @@
 //! | `session` | checks commands; holds a connection's user, database and transaction |
 //! | `authorization` | checks the permission that the command table requires |
 //! | `dispatch` | calls the handler from the command table |
-//! | `input`, `outbox` | the bytes before they are parsed, and the replies before they are written |
+//! | `read_ahead`, `reply_queue` | bytes before they are parsed, and replies before they are written |
 //! | `pipeline_order` | which pipelined commands may run at the same time |
-//! | `transaction`, `exec` | what `MULTI` may queue, and how `EXEC` runs it |
+//! | `transaction`, `multi_exec` | what `MULTI` may queue, and how `EXEC` runs it |
 //! | `scripts` | the compiled scripts, and their time limit |
-//! | `quotas` | the threads and the memory that scripts and transactions may take |
-//! | `caller` | the user of a command, and whether its client is still connected |
+//! | `script_limits` | the threads and the memory that scripts and transactions may take |
+//! | `caller_identity` | the user of a command, and whether its client is still connected |
 //! | `per_user_lru` | the cache of scripts or cursors, in which no user displaces the others |
 //! | `blocking_pops`, `blocking_pop_waiters` | blocking pops, and the wait queues of their clients |
 //! | `key_queues` | runs one queue for each key in use, and sends its requests to the node |
-//! | `frontend` | the limits that all connections share |
-//! | `keyspace` | commands about several keys, or all |
-//! | `collections` | commands that read a range of a hash or set, in a sorted bucket |
-//! | `cursors` | the cursors of scans of such hashes and sets |
+//! | `shared_state` | the limits that all connections share |
+//! | `keyspace_commands` | commands about several keys, or all |
+//! | `hash_and_set_scans` | commands that read a range of a hash or set, in a sorted bucket |
+//! | `scan_cursors` | the cursors of scans of such hashes and sets |
 //! | `pubsub` | the subscriptions of one connection |
 //! | `pubsub_channels` | the subscriptions of the node; publishes messages, and limits the unread ones |
 //! | `contended_key_locks` | lets the nodes take turns at a key that all of them write |

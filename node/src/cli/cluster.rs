@@ -2,7 +2,7 @@
 
 mod access;
 mod bucket;
-mod ca_rotation;
+mod ca_rotation_check;
 mod finalize_upgrade;
 mod ring_change;
 mod ring_show;

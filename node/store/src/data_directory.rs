@@ -3,7 +3,7 @@
 //! ```text
 //! DIR/FORMAT             "quorate store N", then the engine unless it is fjall; checked first
 //! DIR/lock               locked while a process uses the directory
-//! DIR/mark               the number of the last durable commit, see `commit_marker`
+//! DIR/mark               the number of the last durable commit, see `last_commit_marker`
 //! DIR/engine/            the engine's own files
 //! DIR/engine/CORRUPT     an error that the engine cannot repair; the next start checks it
 //! DIR/engine.refused-N/  quarantined files of an engine that did not open; only `salvage` reads them
@@ -596,7 +596,7 @@ mod tests {
     }
 
     #[test]
-    fn quarantined_engines_get_distinct_paths() {
+    fn engine_directories_that_are_set_aside_get_distinct_paths() {
         let dir = tempfile::tempdir().unwrap();
         let directory = DataDirectory::open(dir.path(), DiskOptions::default()).unwrap();
         for expected in ["engine.refused-1", "engine.refused-2"] {

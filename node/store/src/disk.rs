@@ -215,7 +215,7 @@ impl DiskEngine {
             }))
     }
 
-    /// Calls `write_with_repair`, and repeats it after the repair if a failed compaction blocks the database.
+    /// Calls `write`, and repeats it after the repair if a failed compaction blocks the database.
     fn write_with_repair(
         &self,
         write: impl Fn(&mut Writer) -> Result<(), WriteError>,

@@ -17,11 +17,11 @@ mod corruption_tests;
 mod database;
 mod journal_audit;
 mod maintenance;
-#[cfg(test)]
-pub(crate) mod maintenance_tests;
 mod rebuild_sstable_index;
 mod reclaim_space;
 mod repair;
+#[cfg(test)]
+pub(crate) mod repair_and_reclaim_tests;
 mod sstable_rewrite;
 mod tombstone_scan_limit;
 

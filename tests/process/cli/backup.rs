@@ -286,7 +286,7 @@ fn incremental_backup_of_recreated_sorted_bucket_omits_old_keys() {
 }
 
 #[test]
-fn restore_adds_revocations_but_grants_only_in_new_cluster() {
+fn restore_always_adds_revocations_but_does_not_bring_back_removed_grants() {
     let [old, new] = [1, 1].map(DevCluster::with_nodes);
     let unknown = old.ok(&words("access revoke --id 0123456789abcdef")).json;
     assert!(unknown["warning"].is_string());
@@ -326,7 +326,7 @@ fn restore_adds_revocations_but_grants_only_in_new_cluster() {
 }
 
 #[test]
-fn corrupt_incremental_backup_takes_only_revocations_from_base() {
+fn corrupt_incremental_backup_restores_revocations_but_no_stale_data_from_base() {
     let [old, new] = [1, 1].map(DevCluster::with_nodes);
     for line in [
         "put default k old",

@@ -48,7 +48,7 @@ fn bucket_drop_invalidates_watch_and_scan_cursor() {
 }
 
 #[test]
-fn scan_continues_in_old_bucket_generation_after_swap() {
+fn open_scan_continues_in_old_contents_after_bulk_load_replaces_them() {
     let dev = DevCluster::with_nodes(1);
     dev.ok(&words("bucket create redis --mode lww"));
     let mut redis = RedisClient::open_ready(&dev, 1);

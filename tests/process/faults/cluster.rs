@@ -5,10 +5,10 @@ mod client_examples;
 mod client_library;
 mod counters;
 mod data_directories;
-mod delayed_writes;
 #[cfg(feature = "rocksdb")]
 mod engine_migration;
 mod feed_mirror;
+mod late_forwarded_writes;
 mod linearizability;
 mod machine_replacement;
 mod quarantined_records;

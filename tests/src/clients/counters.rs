@@ -666,7 +666,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn counter_read_must_be_current_if_final_or_from_two_owners() {
+    fn counter_read_must_be_current_with_r_3_or_responses_from_two_replicas() {
         let is_current = |r, fallbacks| {
             let request = Request::Get(GetRequest {
                 r,

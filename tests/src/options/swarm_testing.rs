@@ -386,7 +386,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn half_of_seeds_are_focused_and_cover_all_features_and_faults() {
+    fn half_of_seeds_enable_few_faults_and_together_cover_all_features_and_faults() {
         let all = (0..1_000).filter_map(|seed| Options::from_seed(seed).focus);
         let all: Vec<Focus> = all.collect();
         assert_eq!(all.len(), 500);

@@ -4,8 +4,8 @@
 //! unreachable replica. Only a replica may report a key as absent.
 //!
 //! A node is *healthy* if its process runs and its disk works and has free space. It is *reachable* if
-//! messages arrive in both directions. `health` tracks both. A rejection that names a limit counts as
-//! overload rather than unavailability, except for a full disk, because other nodes have space.
+//! messages arrive in both directions. `expected_availability` tracks both. A rejection that names a limit
+//! counts as overload rather than unavailability, except for a full disk, because other nodes have space.
 //!
 //! After all faults have ended, every key must be readable, however large its values are.
 

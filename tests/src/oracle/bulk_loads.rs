@@ -288,7 +288,7 @@ mod tests {
     use crate::test_cluster::TestCluster;
 
     #[test]
-    fn rejected_write_is_exempt_only_if_most_clocks_are_wrong() {
+    fn checker_tolerates_rejected_write_only_if_most_clocks_are_wrong() {
         let mut cluster = TestCluster::new(1);
         let world = &mut cluster.world;
         world.faults_on = false;

@@ -778,7 +778,7 @@ mod tests {
     }
 
     #[test]
-    fn replica_counts_for_reads_only_after_registration() {
+    fn checker_counts_replica_as_readable_only_once_peers_accept_its_data_dir() {
         let mut cluster = TestCluster::new(1);
         let [restarted, other] = [0, 1].map(|position| cluster.owner(0, position));
         cluster.world.crash(restarted, None);

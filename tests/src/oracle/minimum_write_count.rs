@@ -48,7 +48,7 @@ mod tests {
     use crate::Options;
 
     #[test]
-    fn focused_run_fails_without_successful_writes() {
+    fn swarm_test_run_fails_without_successful_writes() {
         let mut options = Options::fault_free(1);
         options.focus = Options::from_seed(1).focus;
         options.nodes = 1;

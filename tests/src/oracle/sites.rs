@@ -7,7 +7,8 @@
 //! - *Hints* stay in their owner's site, and go to another site only for a write that waits for it.
 //! - A process that is registered only within its site votes on neither ring changes nor GC.
 //!
-//! `health` checks that each site stays available alone, and `read_consistency` which writes a read sees.
+//! `expected_availability` checks that each site stays available alone, and `read_consistency` which writes a
+//! read sees.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -2,8 +2,8 @@
 //! of the key's owners.
 //!
 //! Ring changes are not exempt. During one, majorities of both the old and the new owners must be healthy,
-//! regardless of how many join or leave, or how many phases pass during the request. `health` determines
-//! which nodes are healthy.
+//! regardless of how many join or leave, or how many phases pass during the request. `expected_availability`
+//! determines which nodes are healthy.
 
 use quorate_ring::{ClusterConfig, NodeId, Phase, Placement, Token};
 use quorate_wire::ErrorBody;

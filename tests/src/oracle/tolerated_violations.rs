@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn exemptions_count_only_when_applicable_and_reset_on_take() {
+    fn tolerated_violations_are_counted_and_reading_count_resets_it() {
         assert!(!exempt_if(false, "bounds", "never"));
         assert!(exempt_if(true, "session", "lost"));
         let mut sum = ExemptionCounts::take();

@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn variant_changes_rng_seed_but_keeps_options() {
+    fn replay_variant_changes_rng_seed_but_keeps_options() {
         let spec = RunSpec::new(77);
         let mut options = RunSpec { variant: 1, ..spec }.options();
         assert_ne!(options.seed, 77);

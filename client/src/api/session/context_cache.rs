@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_key_is_stale_read_only_after_hinted_write() {
+    fn session_treats_missing_key_as_stale_only_if_its_write_was_stored_as_hint() {
         let mut cache = ContextCache::new(10.try_into().unwrap());
         let k = name("k");
         cache.record_write_ack(&k, None, observed("1"));
@@ -323,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn concurrent_writes_per_key_are_capped_at_context_limit() {
+    fn session_limits_concurrent_writes_to_one_key() {
         let mut cache = ContextCache::new(10.try_into().unwrap());
         let k = name("k");
         for _ in 0..SESSION_CONTEXTS_MAX {

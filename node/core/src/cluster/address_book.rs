@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn forgotten_node_stays_forgotten_until_rejoin_or_expiry() {
+    fn removed_node_is_ignored_until_it_rejoins_or_removal_record_expires() {
         let mut addresses = AddressBook::default();
         assert!(addresses.record_node_removal(forgotten_node(3)));
         assert!(!addresses.record_node_removal(forgotten_node(3)));

@@ -4,7 +4,7 @@
 //! other nodes. The check never consults the bucket catalogue, so a rejection does not reveal whether a
 //! bucket exists.
 //!
-//! The server authenticates users, and `agreement::buckets` proposes changes to the table.
+//! The server authenticates users, and `agreement::bucket_changes` proposes changes to the table.
 
 use quorate_ring::ClusterConfig;
 use quorate_wire::{

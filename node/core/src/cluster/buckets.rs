@@ -11,7 +11,7 @@
 //! The counters start at a random number, the cluster's *incarnation*. So no other cluster has the same ids,
 //! even one bootstrapped with the same certificates. Contexts, tags and cursors rely on that.
 //!
-//! `agreement::buckets` proposes changes, and `agreement::config_change` determines which nodes must adopt a
+//! `bucket_changes` proposes changes, and `agreement::config_change` determines which nodes must adopt a
 //! change before the client gets its reply.
 
 use std::{

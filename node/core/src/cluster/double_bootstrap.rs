@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn earlier_cluster_is_detected_only_from_contradicting_config() {
+    fn second_bootstrap_is_detected_only_if_peer_contradicts_own_config() {
         let own = voter(1).uuid;
         let (one, two, all) = (
             bootstrapped(1, &[1]),

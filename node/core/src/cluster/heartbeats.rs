@@ -587,7 +587,7 @@ mod tests {
     }
 
     #[test]
-    fn heartbeat_response_for_another_process_is_stale() {
+    fn response_to_heartbeat_sent_by_another_process_is_not_counted_as_recent() {
         let id = Harness::new().run_timeout(0).unwrap();
         let other = Heartbeats::new(9 << 40, Instant::START);
         assert!(!other.is_recent_heartbeat_id(id, Instant::START));

@@ -491,7 +491,7 @@ mod tests {
     }
 
     #[test]
-    fn sites_with_different_times_do_not_agree() {
+    fn clock_skew_between_sites_is_detected_although_own_site_agrees() {
         let now = at(0, START_MS);
         let mut clock = HybridClock::new();
         clock.set_ring_members((2..=6).map(peer).collect());
@@ -590,7 +590,7 @@ mod tests {
     }
 
     #[test]
-    fn two_disagreeing_clocks_confirm_no_time() {
+    fn cluster_time_is_unconfirmed_until_third_clock_breaks_tie() {
         for wrong in [START_MS - 120_000, START_MS - 2_000, START_MS + 2_000] {
             let mut clock = HybridClock::new();
             let now = at(0, wrong);
@@ -726,7 +726,7 @@ mod tests {
     }
 
     #[test]
-    fn timestamp_bound_from_fast_clocks_is_rewound_after_restart() {
+    fn timestamps_rewind_after_restart_once_two_peers_confirm_earlier_time() {
         let Write::Put { value, .. } = jump_clocks_ahead(&mut clock()) else {
             unreachable!("a bound is put")
         };
@@ -760,7 +760,7 @@ mod tests {
     }
 
     #[test]
-    fn timestamps_stay_below_durable_bound() {
+    fn timestamps_are_issued_only_below_upper_bound_stored_on_disk() {
         let mut clock = clock();
         let late = at(TIMESTAMP_BOUND_LEAD_MS, START_MS + TIMESTAMP_BOUND_LEAD_MS);
         assert_eq!(clock.next_timestamp(late), Err(Limit::StampLease));

@@ -2,7 +2,7 @@
 //!
 //! A *pending member* has joined the cluster and is not in the ring. The member that admits a node
 //! announces it to all others. If a message is lost, a later progress report repeats it. A pending
-//! member also repeats its join request until it is in the ring. `admission` determines its rights.
+//! member also repeats its join request until it is in the ring. `node_admission` determines its rights.
 //!
 //! A node that starts at another address announces it to each peer until that peer has reached it.
 //! A node outside the ring is forgotten after a long time without contact with any node, or when it is down

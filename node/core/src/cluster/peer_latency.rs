@@ -183,7 +183,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn batched_replies_keep_margin_in_peer_timeout() {
+    fn peer_timeout_stays_above_twice_latency_when_replies_arrive_together() {
         let mut peers = PeerLatencies::default();
         let peer = NodeId::new(1);
         let took = Duration::from_millis(40);

@@ -1,4 +1,4 @@
-//! Tracks client requests through this node, for `top`, `slow_log` and traces.
+//! Tracks client requests through this node, for `top`, `slow` and traces.
 //!
 //! Each open request has a [`Timeline`] of its calls to replicas and to the disk. The protocols need no
 //! instrumentation: an operation is attributed to the request that is *current* when it starts, and each

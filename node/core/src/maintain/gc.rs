@@ -65,7 +65,7 @@
 //!   and old GC epochs. Until the members have acknowledged the registration of its process, the
 //!   node raises no GC epoch, agrees to no round and acknowledges nothing. So its messages are
 //!   rejected in every slot in which something was purged. If the members reject its directory,
-//!   it quarantines all its records (`lifecycle::quarantine`). It has also forgotten its newer
+//!   it quarantines all its records (`stale_data_quarantine`). It has also forgotten its newer
 //!   GC epochs. So when the members agree that it holds nothing, all of them raise all
 //!   GC epochs to the first one of that ring. That rejects messages which were sent to its
 //!   earlier incarnation.

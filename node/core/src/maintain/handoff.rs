@@ -1,6 +1,6 @@
 //! Transfers a batch of records to their owners, and then deletes the local copies.
 //!
-//! Both hinted handoff (`hints`) and the cleanup after a ring change (`rebalance::cleanup`) use this
+//! Both hinted handoff (`hints`) and the cleanup after a ring change (`unowned_cleanup`) use this
 //! protocol. They choose which records to transfer, and when.
 //!
 //! The sender sends one message to each recipient, which responds with a *receipt* (`receive`). A local

@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn peek_if_same_bytes_requires_equal_key_and_bytes() {
+    fn cached_record_is_reused_only_for_same_key_and_stored_bytes() {
         let mut cache = RecordCache::new(1 << 20);
         cache.insert(&location(1), &stored(b"value"));
         let [value, other] = [b"value", b"other"].map(|bytes| Bytes::from_static(bytes));

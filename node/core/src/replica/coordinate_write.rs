@@ -219,7 +219,7 @@ impl Replica {
     }
 
     /// Merges a received state into the local one. Merging into a counter's hint never starts a new actor,
-    /// because a fallback tracks its last dot in memory instead (see `fallback_shards`).
+    /// because a fallback tracks its last dot in memory instead (see `fallback_counter_shards`).
     pub(super) fn merge_received_state(
         &mut self,
         location: &Location,

@@ -137,7 +137,7 @@ mod tests {
     };
 
     #[test]
-    fn fallback_reuses_shard_only_with_last_dot_and_same_gc_epoch() {
+    fn fallback_reuses_counter_shard_only_if_it_has_its_last_write_and_no_gc_ran() {
         let key = RecordKey::new(1, BucketId(1), "k".into());
         let actor = Actor {
             uuid: NodeUuid::new(7),

@@ -104,7 +104,7 @@ pub(crate) enum JobRequester {
 }
 
 /// The conditions under which the response to a peer's read may omit data.
-/// [`Fetch`](crate::message::fetch::Fetch) describes the fields.
+/// [`Fetch`](crate::message::fetch_record::Fetch) describes the fields.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ReadReplyOptions {
     pub(crate) digest_threshold: Option<u32>,

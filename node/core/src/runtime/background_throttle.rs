@@ -415,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn governor_reports_time_spent_per_job() {
+    fn throttle_reports_time_spent_per_background_job() {
         let mut governor = BackgroundThrottle::default();
         governor.pause_after_step(BackgroundJob::Scrub, Duration::from_millis(3));
         governor.pause_after_step(BackgroundJob::Scrub, Duration::from_millis(4));
@@ -479,7 +479,7 @@ mod tests {
     }
 
     #[test]
-    fn governor_throttles_only_jobs_that_slow_requests() {
+    fn only_background_jobs_that_slow_requests_are_throttled() {
         for seed in 0..4 {
             for base in [3_000, 20_000, 80_000] {
                 let (slower, share) = simulate_background_job(base, 0.1, seed);
@@ -514,7 +514,7 @@ mod tests {
     }
 
     #[test]
-    fn governor_does_not_count_network_round_trips_as_load() {
+    fn throttle_does_not_count_network_round_trips_as_load() {
         let mut governor = BackgroundThrottle::default();
         governor.set_max_round_trip(Duration::from_millis(40));
         let mut share_after = |windows: std::ops::Range<u64>, ms: u64| {
@@ -535,7 +535,7 @@ mod tests {
     }
 
     #[test]
-    fn transfer_pause_uses_peer_share_if_lower() {
+    fn transfer_pauses_longer_if_peer_is_more_throttled() {
         let mut governor = BackgroundThrottle::default();
         governor.adjust_share_if_window_ended(after(0), 0, 100);
         let mut pause = |ms, peer_share| {

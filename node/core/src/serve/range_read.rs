@@ -1,7 +1,7 @@
 //! Range reads: the replica's side, and the coordinators of listings and queries.
 //!
-//! A coordinator sends [`ReadRange`](crate::message::range::ReadRange) to some nodes. Each replies with its
-//! first *rows* of the range, and the key at which it stopped. The coordinator uses the rows up to the
+//! A coordinator sends [`ReadRange`](crate::message::range_read::ReadRange) to some nodes. Each replies with
+//! its first *rows* of the range, and the key at which it stopped. The coordinator uses the rows up to the
 //! earliest of those keys, and continues from there. No node keeps state between pages.
 //!
 //! A *query* reads the items of one key, or the terms of a secondary index. An item is an ordinary record,

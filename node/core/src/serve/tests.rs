@@ -333,7 +333,7 @@ fn write_to_corrupt_record_is_forwarded() {
 }
 
 #[test]
-fn get_reports_replica_count_only_above_default() {
+fn get_response_includes_n_only_if_it_exceeds_default() {
     for (n, reported) in [(3, None), (5, Some(5))] {
         let mut fixture = Fixture::new(3);
         let options = BucketOptions {
@@ -530,7 +530,7 @@ fn invalid_requests_are_rejected_before_replication() {
 }
 
 #[test]
-fn background_reads_get_full_share_until_foreground_load() {
+fn background_reads_are_throttled_only_under_foreground_load() {
     let mut fixture = Fixture::new(3);
     let mut share = |background| {
         fixture.advance_ms(300);

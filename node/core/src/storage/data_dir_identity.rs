@@ -10,8 +10,8 @@
 //! a later incarnation than the directory itself, the directory was restored, rolled back or
 //! copied.
 //!
-//! The caller determines whether the store has lost data. `member_incarnations` and `registration` decide how
-//! the members treat a rolled-back or copied directory.
+//! The caller determines whether the store has lost data. `member_incarnations` and `peer_registration`
+//! decide how the members treat a rolled-back or copied directory.
 
 mod incarnation_history;
 pub mod member_incarnations;
@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn identity_with_invalid_lease_is_corrupt() {
+    fn identity_with_invalid_actor_id_reservation_is_corrupt() {
         for lease_end in [0, u64::MAX] {
             let bytes = encode(&Identity {
                 lease_end,
@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn restart_advances_epoch_lease() {
+    fn restart_keeps_uuid_and_reserves_next_range_of_actor_ids() {
         let (first, write) = identity_for_startup(None, 1, ME, false, UUID).unwrap();
         let (second, _) = identity_for_startup(Some(&stored(&write)), 1, ME, false, OTHER).unwrap();
         assert_eq!(second.uuid, UUID);

@@ -109,7 +109,7 @@ impl GcEpochs {
     }
 
     /// Prepares to raise the GC epoch of `slot` to `gc_epoch`. Returns all GC epochs, encoded. The caller
-    /// must store them durably before it calls `raise`.
+    /// must store them durably before it calls `commit_epoch_raise`.
     pub(crate) fn prepare_epoch_raise(&mut self, slot: u8, gc_epoch: GcEpoch) -> Bytes {
         let pending = &mut self.pending[usize::from(slot)];
         *pending = gc_epoch.max(*pending);
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn stored_gc_epochs_include_all_pending_raises() {
+    fn encoded_gc_epochs_include_all_increases_not_yet_on_disk() {
         let mut gc_epochs = GcEpochs::default();
         gc_epochs.prepare_epoch_raise(7, GcEpoch::new(5));
         let record = gc_epochs.prepare_epoch_raise(8, GcEpoch::new(3));
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn raise_all_advances_every_slot_once() {
+    fn raising_all_gc_epochs_lowers_none_and_is_idempotent() {
         let mut gc_epochs = GcEpochs::default();
         let high = GcEpoch::ZERO.next(RingEpoch::new(9));
         gc_epochs.prepare_epoch_raise(7, high);

@@ -7,7 +7,7 @@
 //!
 //! The node tells losses apart by their gaps, so a store never opens the same gap twice in one process.
 //!
-//! `rebalance::refill` decides when the node deletes a gap's marker.
+//! `lost_range_refill` decides when the node deletes a gap's marker.
 
 use std::collections::BTreeSet;
 
@@ -188,7 +188,7 @@ mod tests {
     const GAP: Gap = Gap::new(2, 4);
 
     #[test]
-    fn gap_marker_matches_golden_bytes() {
+    fn lost_range_marker_matches_golden_bytes() {
         let golden = b"gap/\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\x04";
         assert_eq!(&GAP.put_marker().key()[..], golden);
         assert_eq!(Gap::parse_marker_key(golden), Some(GAP));
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn gap_in_one_bucket_does_not_affect_others() {
+    fn lost_range_in_one_bucket_does_not_affect_others() {
         let gap = Gap {
             bucket: Some(BucketId(7)),
             ..GAP
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn repeated_loss_of_range_opens_distinct_covering_gaps() {
+    fn each_repeated_loss_of_range_gets_distinct_markers_that_cover_it() {
         for lost in [GAP, Gap::new(1, u64::MAX), Gap::new(0, u64::MAX)] {
             let mut earlier = BTreeSet::new();
             for _ in 0..5 {
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn gap_token_range_is_inclusive() {
+    fn lost_range_includes_both_bounds() {
         let is_absent = |token| {
             GAP.check_key_not_lost(&RecordKey::token_lower_bound(token).store_key())
                 .is_ok()

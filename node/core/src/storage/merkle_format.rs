@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn corrupt_leaf_is_unknown_and_newer_seal_is_ignored() {
+    fn corrupt_merkle_leaf_has_no_hashes_and_row_of_newer_format_is_ignored() {
         assert_eq!(
             parse_tree_row(&[0, 0, 0, 1], &[1; 10]),
             Some(TreeRow::Leaf(1, vec![]))

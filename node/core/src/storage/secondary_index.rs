@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn unindexable_values_get_skipped_term() {
+    fn unindexable_values_are_indexed_under_marker_term() {
         let index = IndexInfo {
             pointer: "/a/b".into(),
             ..IndexInfo::default()

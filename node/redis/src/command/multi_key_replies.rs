@@ -16,7 +16,7 @@ pub enum ReplyCombiner {
 }
 
 /// Combines the replies for the keys of a multi-key command. The first error wins. If other keys may
-/// have been written, it is reported as `WITHOUT_SAMPLES`.
+/// have been written, it is reported as `UNKNOWN`.
 #[must_use]
 pub fn combine_replies(mut replies: Vec<Reply>, joined: ReplyCombiner, writes: bool) -> Reply {
     let is_error = |reply: &Reply| matches!(reply, Reply::Error(_));

@@ -1,5 +1,5 @@
 //! The table of Redis commands. Each row gives the name, arity, flags and handler, followed by builder calls
-//! that override the defaults of `row`.
+//! that override the defaults of `default_spec`.
 
 use bytes::Bytes;
 

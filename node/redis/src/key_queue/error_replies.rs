@@ -4,7 +4,7 @@ use quorate_wire::{ErrorBody, ErrorCode, Version};
 
 use crate::resp::Reply;
 
-/// Returns a `SIBLING_COUNT` error if the record has conflicting values. For a hash field or set member (a
+/// Returns a `SIBLINGS` error if the record has conflicting values. For a hash field or set member (a
 /// non-empty `sort`), siblings with equal values do not conflict.
 #[must_use]
 pub fn siblings_error(sort: &[u8], siblings: &[Version]) -> Option<Reply> {

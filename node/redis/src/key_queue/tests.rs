@@ -128,7 +128,7 @@ fn expiry_change_in_siblings_bucket_is_sent_as_renewal() {
 }
 
 #[test]
-fn causal_put_is_sent_alone_in_queue_order() {
+fn put_with_context_is_sent_unbatched_in_queue_order() {
     let mut queue = KeyQueue::new("redis".to_owned(), "k".into(), Mode::Strong);
     queue.push(job(0, "set k a"));
     queue.push(AtomicCommandGroup {
@@ -241,7 +241,7 @@ fn set_with_valid_ttl_skips_read() {
 }
 
 #[test]
-fn large_batches_values_and_patterns_are_not_cheap() {
+fn large_batches_large_values_and_glob_patterns_are_not_run_inline() {
     let is_cheap = |command, times, bytes| {
         let mut queue = KeyQueue::new("redis".to_owned(), "k".into(), Mode::Strong);
         (0..times).for_each(|_| queue.push(job(0, command)));

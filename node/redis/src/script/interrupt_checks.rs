@@ -2,7 +2,7 @@
 //!
 //! Luau checks for interrupts only at calls, returns and loops. But one operator can take milliseconds: `s +
 //! 1` parses a string of any length. This module therefore inserts extra checks into the bytecode, at most a
-//! few operators apart on any path. Each is a `LONG_JUMP_OPCODE` with offset 0, which calls the interrupt
+//! few operators apart on any path. Each is a `JUMPX` with offset 0, which calls the interrupt
 //! handler.
 //!
 //! The input always comes from our own compiler, in the format of Luau's `Bytecode.h`. Unknown versions and

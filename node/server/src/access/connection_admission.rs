@@ -551,7 +551,7 @@ mod tests {
     }
 
     #[test]
-    fn full_port_gives_half_of_its_slots_to_second_user() {
+    fn port_at_connection_limit_gives_half_of_its_connections_to_second_user() {
         for port in [Port::Http, Port::Redis, Port::Quic] {
             let (mut all, now) = with_file_limit(1_024);
             let limit = all.limits.max_for_port(port);
@@ -639,7 +639,7 @@ mod tests {
     }
 
     #[test]
-    fn login_timer_pauses_at_most_twice() {
+    fn login_timeout_can_be_paused_at_most_twice_per_connection() {
         let (mut all, mut now) = with_file_limit(1_024);
         let (id, signals) = all.add_connection(Port::Http, IPV4_CLIENT, now);
         for is_closed in [false, false, true] {

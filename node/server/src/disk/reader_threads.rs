@@ -45,7 +45,7 @@ const RESULTS_PER_BATCH_MAX: usize = 128;
 const READ_MEMORY_MULTIPLIER: usize = 2;
 /// A scan holds one record of each file that it merges.
 const SCAN_MEMORY_MULTIPLIER: usize = 16;
-/// The estimated record size decays by `1 / SIZE_DECAY` with each smaller record.
+/// The estimated record size decays by `1 / SIZE_ESTIMATE_DECAY` with each smaller record.
 const SIZE_ESTIMATE_DECAY: usize = 32;
 
 /// A finished read or scan, with the lease that accounts for its memory until the node consumes it.

@@ -32,7 +32,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn store_pause_turns_cover_all_members_without_overlap() {
+    fn members_take_turns_to_pause_their_stores_without_overlap() {
         let member = |name| Member::new(name, "127.0.0.1:1", "z", 1).unwrap();
         let members = ["n1", "n2", "n3"].map(member).to_vec();
         let ring = Ring::initial(members, PartitionCount::new(16).unwrap(), 1, 3).unwrap();

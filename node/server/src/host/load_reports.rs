@@ -1,4 +1,5 @@
-//! Exchanges [load reports](crate::observe::metrics::load) with peers, bypassing the node's state machine.
+//! Exchanges [load reports](crate::observe::metrics::load_history) with peers, bypassing the node's state
+//! machine.
 
 use std::{sync::Arc, time::Duration};
 

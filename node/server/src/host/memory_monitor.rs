@@ -22,8 +22,8 @@ const CHECK_INTERVAL_MIN: Duration = Duration::from_millis(5);
 /// The minimum pause while the pools are blocked, which can last long with thousands of idle connections.
 const LOW_MEMORY_CHECK_INTERVAL: Duration = Duration::from_millis(25);
 const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(1);
-/// While memory use is low, a pause also lasts until the process has used `pause / PAUSE_CPU_DIVISOR` of CPU
-/// time. A process cannot grow without running, so this lets an idle node sleep, and delays no busy one.
+/// While memory use is low, a pause also lasts until the process has used `pause / CPU_TIME_SLEEP_DIVISOR` of
+/// CPU time. A process cannot grow without running, so this lets an idle node sleep, and delays no busy one.
 const CPU_TIME_SLEEP_DIVISOR: u32 = 16;
 /// Shorter pauses ignore the CPU time, because the kernel's CPU timers may have a resolution of 10 ms.
 const CPU_TIME_SLEEP_MIN: Duration = Duration::from_millis(50);

@@ -398,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn lease_grows_incrementally_until_pool_is_half_full() {
+    fn memory_is_reserved_as_data_arrives_until_pool_is_half_full_then_all_at_once() {
         use futures_util::FutureExt as _;
         let pool = BytePool::new(100);
         let mut lease = pool.sub_pool_for_user("user").reserve_without_waiting(0);
@@ -409,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn sub_pool_lets_only_one_lease_exceed_its_limit() {
+    fn sub_pool_lets_only_one_reservation_exceed_its_limit() {
         let part = BytePool::new(16 * SMALL_LEASE_BYTES).sub_pool(4);
         let [mut large, mut small] = [0; 2].map(|bytes| part.reserve_without_waiting(bytes));
         assert!((0..8).all(|_| large.try_grow(SMALL_LEASE_BYTES)));
@@ -419,7 +419,7 @@ mod tests {
     }
 
     #[test]
-    fn sub_pool_is_capped_but_grants_small_leases_if_parent_is_full() {
+    fn sub_pool_is_capped_but_grants_small_reservations_if_parent_is_full() {
         let whole = BytePool::new(8 * SMALL_LEASE_BYTES);
         let [one, two, three] = [(); 3].map(|()| whole.sub_pool(2));
         let _one = one.reserve_without_waiting(4 * SMALL_LEASE_BYTES);

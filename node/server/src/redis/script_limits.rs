@@ -191,7 +191,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn first_time_slice_counts_only_cpu_time() {
+    fn initial_script_time_limit_counts_only_cpu_time() {
         let deadline = cpu_deadline(None);
         std::thread::sleep(2 * FIRST_TIME_SLICE);
         assert!(!deadline.has_passed());

@@ -32,7 +32,7 @@ use crate::{
     },
 };
 
-/// Key listings may use `1 / PAGE_POOL_DIVISOR` of the response pool.
+/// Key listings may use `1 / KEY_LISTING_POOL_DIVISOR` of the response pool.
 const KEY_LISTING_POOL_DIVISOR: usize = 8;
 
 /// The limit on concurrent single-key steps of all multi-key commands, beyond a few free ones per command.

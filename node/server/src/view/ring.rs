@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn moving_partitions_are_unchanged_by_read_switch() {
+    fn partitions_are_listed_as_moving_until_ring_change_completes() {
         let uuid = |_| NodeUuid::new(1);
         let stable = ClusterConfig::initial(ring(&["n1"], 64));
         assert!(moving_partitions(&stable, &[Placement::new(1)]).is_empty());

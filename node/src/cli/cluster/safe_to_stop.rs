@@ -18,7 +18,7 @@ use quorate_wire::{
 };
 use serde_json::{Value, json};
 
-use super::ca_rotation::restart_lockout_warning;
+use super::ca_rotation_check::restart_lockout_warning;
 use crate::cli::{failure::Failure, terminal::output::Out};
 
 /// Ask whether nodes may stop now; exit code 6 if not.
@@ -583,7 +583,7 @@ mod tests {
     }
 
     #[test]
-    fn node_conditions_exclude_node_from_affected_quorums() {
+    fn node_with_disk_fault_does_not_count_for_quorums_it_cannot_serve() {
         let ring = ring(3);
         for (kind, critical, stops, failing) in [
             (ConditionKind::DiskHanging, true, "n1", (16, 16)),

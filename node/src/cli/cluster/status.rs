@@ -16,7 +16,7 @@ use quorate_wire::{
     ClusterStatus, ConditionKind, ConnectCause, GcBlocker, NodeState, NodeStatus, SiteLag,
 };
 
-use super::{ca_rotation::mixed_ca_warning, finalize_upgrade};
+use super::{ca_rotation_check::mixed_ca_warning, finalize_upgrade};
 use crate::cli::{
     failure::Failure,
     terminal::{

@@ -682,7 +682,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn strong_version_identity_ignores_paxos_ballot() {
+    fn strong_versions_differing_only_in_paxos_ballot_count_as_same() {
         let version = |dot: &str, op_id: &'static str, tombstone| Version {
             dot: dot.to_owned(),
             op_id: op_id.into(),

@@ -148,7 +148,7 @@ impl FaultyStore {
         if engine.reader.engine_kind() == EngineKind::RocksDb {
             return crate::rocks::tests::flush_to(engine, level);
         }
-        crate::fjall::maintenance_tests::flush_to(engine, level);
+        crate::fjall::repair_and_reclaim_tests::flush_to(engine, level);
     }
 
     /// Returns the engine's files, in the order of their names.
@@ -210,7 +210,7 @@ impl FaultyStore {
                 #[cfg(feature = "rocksdb")]
                 _ if is_rocks(&path) => crate::rocks::tests::block_offset(&bytes, block),
                 SstableBlockKind::Index | SstableBlockKind::Filter => {
-                    crate::fjall::maintenance_tests::block_offset(&path, block)
+                    crate::fjall::repair_and_reclaim_tests::block_offset(&path, block)
                 }
             };
             let file = fs::OpenOptions::new().write(true).open(path).unwrap();

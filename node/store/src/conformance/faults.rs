@@ -218,7 +218,7 @@ impl FaultFixture {
 
 const LEVELS: [LsmLevel; 3] = [LsmLevel::First, LsmLevel::Middle, LsmLevel::Last];
 
-fn corrupt_data_block_becomes_gap_and_keeps_newer_writes(kind: Option<EngineKind>) {
+fn corrupt_data_block_becomes_lost_range_and_keeps_newer_writes(kind: Option<EngineKind>) {
     for level in LEVELS {
         let mut case = FaultFixture::with_corrupt_block(kind, level, SstableBlockKind::Data);
         let neighbours = [CORRUPT_KEY - 1, CORRUPT_KEY + 2];
@@ -237,7 +237,7 @@ fn corrupt_data_block_becomes_gap_and_keeps_newer_writes(kind: Option<EngineKind
     }
 }
 
-fn corrupt_index_block_loses_values_only_within_gaps(kind: Option<EngineKind>) {
+fn corrupt_index_block_loses_values_only_within_reported_ranges(kind: Option<EngineKind>) {
     for level in LEVELS {
         let lost = FaultFixture::with_corrupt_block(kind, level, SstableBlockKind::Index)
             .check_gaps_and_refill();
@@ -349,7 +349,7 @@ fn repair_resumes_after_full_disk_is_freed(kind: Option<EngineKind>) {
     case.check_loss_of_one_block();
 }
 
-fn repair_quarantines_possibly_superseded_records(kind: Option<EngineKind>) {
+fn repair_sets_aside_possibly_superseded_records(kind: Option<EngineKind>) {
     let mut case = FaultFixture::with_corrupt_block(kind, LsmLevel::First, SstableBlockKind::Data);
     let lost = case.check_gaps_and_refill();
     let parse = |(key, value)| {
@@ -579,8 +579,8 @@ macro_rules! run_on {
 macro_rules! failure_model {
     ($kind:expr) => {
         run_on!($kind;
-            corrupt_data_block_becomes_gap_and_keeps_newer_writes
-            corrupt_index_block_loses_values_only_within_gaps
+            corrupt_data_block_becomes_lost_range_and_keeps_newer_writes
+            corrupt_index_block_loses_values_only_within_reported_ranges
             corrupt_filter_block_loses_nothing;
             full_disk_rejects_commits_serves_reads_and_recovers
             full_disk_during_repair_causes_no_further_loss
@@ -593,7 +593,7 @@ macro_rules! real_engine {
     ($kind:ident) => {
         failure_model!(Some(crate::EngineKind::$kind));
         run_on!(Some(crate::EngineKind::$kind);
-            repair_quarantines_possibly_superseded_records
+            repair_sets_aside_possibly_superseded_records
             multiple_corrupt_blocks_lose_only_their_ranges
             corrupt_index_below_corrupt_block_resurrects_no_value
             compaction_repairs_unread_corrupt_block

@@ -202,7 +202,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bucket_stays_listed_while_put_may_be_in_flight() {
+    fn bucket_is_not_treated_as_empty_while_put_may_be_in_flight() {
         let bucket = BucketId(1);
         let mut buckets = BucketsWithRecords::default();
         buckets.add_discovered_buckets(Vec::new());

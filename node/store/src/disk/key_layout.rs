@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn lost_range_across_buckets_yields_gap_per_bucket() {
+    fn lost_range_across_buckets_is_split_per_bucket() {
         const END: u64 = u64::MAX;
         let buckets = [1, 3, 5].map(BucketId);
         let known = Some(&buckets[..]);

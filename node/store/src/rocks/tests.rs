@@ -443,7 +443,7 @@ fn last_level_repair_keeps_other_sstables() {
 }
 
 #[test]
-fn missing_sstable_shadowing_many_rows_fails_open_without_changes() {
+fn open_fails_and_keeps_files_if_missing_sstable_overlaps_too_many_older_rows() {
     let dir = populated_dir();
     fs::remove_file(files(&dir, ".sst").pop().unwrap()).unwrap();
     let before = files(&dir, ".sst");

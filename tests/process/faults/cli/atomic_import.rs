@@ -29,7 +29,7 @@ fn key_count(dev: &DevCluster, bucket: &str) -> usize {
 }
 
 #[tokio::test]
-async fn indexes_and_feeds_follow_swap_and_rollback() {
+async fn indexes_and_feeds_follow_bulk_load_and_its_rollback() {
     let dev = DevCluster::start();
     let client = dev.client().await;
     let bucket = client.bucket("default");

@@ -152,7 +152,7 @@ fn swap_import_stays_hidden_and_resumes_after_kill_and_full_disk() {
 }
 
 #[test]
-fn full_disk_frees_cancelled_bulk_load_and_cancels_failed_one() {
+fn cancelled_or_failed_bulk_load_is_cleaned_up_despite_full_disk() {
     let dev = DevCluster::with_nodes(1);
     fs::write(dev.dir.path().join("in"), tsv_lines(KEYS)).unwrap();
     let mut child = start_import(

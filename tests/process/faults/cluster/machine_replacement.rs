@@ -76,7 +76,7 @@ fn wait_until_rejoined(dev: &DevCluster, number: u16) {
 }
 
 #[test]
-fn rebootstrapped_node_rejoins_once_confirmed_and_quarantines_writes() {
+fn node_that_bootstrapped_second_cluster_stops_and_can_rejoin_with_writes_set_aside() {
     let dev = grown_from_one_node();
     let before = data_dir_id(&dev, "n1");
     bootstrap_again(&dev, &[1]);

@@ -22,7 +22,7 @@ fn quarantined(dev: &DevCluster, key: &str) -> Vec<(String, String)> {
 }
 
 #[test]
-fn rolled_back_data_is_quarantined_until_salvaged() {
+fn records_of_rolled_back_data_dir_are_set_aside_for_salvage_command() {
     let dev = DevCluster::start();
     for key in ["k", "l", "m"] {
         put(&dev, key, "first");
@@ -88,7 +88,7 @@ fn rolled_back_data_is_quarantined_until_salvaged() {
 }
 
 #[test]
-fn salvage_restore_all_recovers_unreplicated_writes() {
+fn salvage_command_restores_writes_that_no_other_replica_has() {
     let dev = DevCluster::start();
     put(&dev, "known", "to all");
     dev.ok(&words("bucket create users --mode document"));

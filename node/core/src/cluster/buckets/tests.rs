@@ -152,7 +152,7 @@ fn create_strong(catalogue: &mut Catalogue, name: &str, version_floor: Option<u6
 }
 
 #[test]
-fn recreated_bucket_exceeds_old_version_floor_despite_clock_rewind() {
+fn recreated_strong_bucket_starts_above_old_versions_despite_clock_rewind() {
     let mut catalogue = Catalogue::with_default_bucket(3);
     catalogue.set_change_epoch_and_time(RingEpoch::new(3), 5_000);
     assert_eq!(
@@ -170,7 +170,7 @@ fn recreated_bucket_exceeds_old_version_floor_despite_clock_rewind() {
 }
 
 #[test]
-fn forced_change_skips_bucket_ids_of_lost_majority() {
+fn forced_ring_change_skips_bucket_ids_that_lost_nodes_may_have_used() {
     let mut survivor = Catalogue::with_default_bucket(3);
     let mut lost = survivor.clone();
     create_strong(&mut lost, "unknown", None);
@@ -180,7 +180,7 @@ fn forced_change_skips_bucket_ids_of_lost_majority() {
 }
 
 #[test]
-fn new_bucket_gets_version_floor_after_many_drops_or_forced_change() {
+fn new_strong_bucket_starts_at_high_version_after_many_drops_or_forced_ring_change() {
     let mut catalogue = Catalogue::with_default_bucket(3);
     catalogue.set_change_epoch_and_time(RingEpoch::new(3), 5);
     let mut forced = catalogue.clone();
@@ -203,7 +203,7 @@ fn new_bucket_gets_version_floor_after_many_drops_or_forced_change() {
 }
 
 #[test]
-fn low_version_floor_is_raised_above_purged_versions() {
+fn requested_minimum_version_is_raised_above_versions_of_purged_keys() {
     let mut catalogue = Catalogue::with_default_bucket(3);
     create_strong(&mut catalogue, "locks", None);
     catalogue.set_change_epoch_and_time(RingEpoch::new(9), 0);
@@ -246,7 +246,7 @@ fn bucket_ids_differ_between_clusters() {
 }
 
 #[test]
-fn bucket_generations_have_own_index_ids_and_belong_to_one_bucket() {
+fn bulk_load_contents_get_own_index_ids_and_belong_to_one_bucket() {
     use quorate_wire::bulk_load::{BulkLoadChange, generation_name};
 
     let mut catalogue = Catalogue::with_default_bucket(5);

@@ -105,7 +105,7 @@ fn join_with_name_of_live_member_is_rejected() {
 }
 
 #[test]
-fn pending_member_is_announced_to_all_peers() {
+fn node_that_asks_to_join_is_announced_to_all_peers() {
     let mut shared = shared_state(3);
     let SharedState { cluster, out, .. } = &mut shared;
     let response = cluster.on_join_request(out, &member(9)).unwrap();
@@ -158,7 +158,7 @@ fn unresponsive_pending_member_expires() {
 }
 
 #[test]
-fn departed_member_stays_known_unless_dead() {
+fn node_that_left_ring_stays_known_peer_unless_removed_as_dead() {
     for dead in [false, true] {
         let mut shared = shared_state(3);
         let SharedState { cluster, out, .. } = &mut shared;
@@ -173,7 +173,7 @@ fn departed_member_stays_known_unless_dead() {
 }
 
 #[test]
-fn old_removal_does_not_hide_node_that_rejoined_and_left() {
+fn once_forgotten_node_stays_known_peer_after_it_rejoins_and_leaves() {
     let mut shared = shared_state(3);
     let SharedState { cluster, out, .. } = &mut shared;
     cluster.on_join_request(out, &member(4)).unwrap();

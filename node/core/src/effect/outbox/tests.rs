@@ -69,7 +69,7 @@ fn message_to_self_uses_loopback() {
 }
 
 #[test]
-fn write_completion_returns_its_continuation_once() {
+fn action_to_run_after_disk_write_is_returned_only_once() {
     let mut out = outbox();
     out.persist_node_state(Vec::new(), AfterPersistAction::TimestampLease);
     let Some(NodeOutput::Store(command)) = out.poll_output() else {
@@ -89,7 +89,7 @@ fn write_completion_returns_its_continuation_once() {
 }
 
 #[test]
-fn config_being_stored_returns_newest() {
+fn outbox_reports_newest_of_configs_being_written_to_disk() {
     let mut shared = shared_state(3);
     let first = ring_change_config(&shared.cluster.config, &[1, 2]);
     let second =
@@ -105,7 +105,7 @@ fn config_being_stored_returns_newest() {
 }
 
 #[test]
-fn delayed_ack_is_delivered_on_release() {
+fn withheld_write_ack_is_delivered_only_when_released() {
     let mut out = outbox();
     let durable = true;
     out.delay_local_write_ack(OpHandle(1), JobResult::Stored { durable });
@@ -122,7 +122,7 @@ fn delayed_ack_is_delivered_on_release() {
 }
 
 #[test]
-fn delayed_ack_fails_on_quarantine() {
+fn withheld_write_ack_becomes_rejection_when_node_sets_records_aside() {
     let mut out = outbox();
     let durable = true;
     out.delay_local_write_ack(OpHandle(1), JobResult::Stored { durable });

@@ -122,7 +122,7 @@ fn slow_log_keeps_slowest_request_despite_flood() {
 }
 
 #[test]
-fn abandoned_request_timeline_is_swept() {
+fn tracking_data_of_request_that_never_finishes_is_freed() {
     let mut activity = RequestTracker::new(node_id(1));
     let write = WriteRequest::default();
     activity.begin_forwarded(

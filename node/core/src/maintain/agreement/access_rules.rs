@@ -1,7 +1,7 @@
 //! Handles operators' requests to list or change the access rules.
 //!
-//! Changes are agreed on like bucket changes (`buckets`, `config_change`). A listing also asks every node
-//! which credentials its clients are using.
+//! Changes are agreed on like bucket changes (`bucket_changes`, `config_change`). A listing also asks every
+//! node which credentials its clients are using.
 
 use quorate_gossip::Instant;
 use quorate_wire::{AccessReply, AccessRequest, ErrorBody, Response, WithTimeout};

@@ -145,7 +145,7 @@ fn recovery_waits_until_all_replicas_are_up() {
 }
 
 #[test]
-fn write_over_corrupt_record_stays_suspect() {
+fn record_written_over_corrupt_one_is_flagged_as_possibly_incomplete() {
     let (mut fixture, key) = with_corrupt_record();
     take_responses(&mut fixture);
     let record_key = fixture.record_key(&key);
@@ -228,11 +228,11 @@ fn is_refetched_record_stored(is_being_read: bool) -> bool {
 }
 
 #[test]
-fn lost_record_is_stored_again_despite_in_flight_read() {
+fn refetched_lost_record_is_stored_despite_in_flight_read() {
     assert!(is_refetched_record_stored(true));
 }
 
 #[test]
-fn lost_record_is_stored_again_despite_in_flight_write() {
+fn refetched_lost_record_is_stored_despite_in_flight_write() {
     assert!(is_refetched_record_stored(false));
 }

@@ -11,7 +11,7 @@
 //! Records without another owner stay in place: no other node can have purged their tombstones.
 //! A scan that fails is repeated, because skipped records could become readable again later.
 //!
-//! Not decided here: when members reject a data directory (`registration`), and how the empty node is
+//! Not decided here: when members reject a data directory (`peer_registration`), and how the empty node is
 //! filled again (`rebalance::node_rebuild`).
 
 use std::time::Duration;

@@ -63,14 +63,14 @@ fn config_with_uuid(config: &ClusterConfig, uuid: NodeUuid) -> ClusterConfig {
 }
 
 #[test]
-fn node_serves_after_majority_registration() {
+fn node_serves_once_majority_accepts_its_data_dir() {
     let fixture = Fixture::new(3);
     assert_eq!(fixture.node.shared.replica.lifecycle(), Lifecycle::Serving);
     assert!(fixture.counts_toward_quorums());
 }
 
 #[test]
-fn unregistered_node_acknowledges_no_writes() {
+fn node_acknowledges_no_writes_until_peers_accept_its_data_dir() {
     let mut fixture = Fixture::with_directory_verdict(3, None);
     assert!(!fixture.counts_toward_quorums());
     let key = fixture.key_by_ownership(true);
@@ -82,7 +82,7 @@ fn unregistered_node_acknowledges_no_writes() {
 }
 
 #[test]
-fn unregistered_node_does_not_vote() {
+fn node_does_not_vote_on_config_until_peers_accept_its_data_dir() {
     let mut fixture = Fixture::with_directory_verdict(3, None);
     let epoch = RingEpoch::new(fixture.node.view().config().epoch.get() + 1);
     let ballot = crate::message::config_paxos::Ballot {
@@ -108,7 +108,7 @@ fn unregistered_node_does_not_vote() {
 }
 
 #[test]
-fn rejected_directory_gets_new_uuid() {
+fn data_dir_rejected_by_peers_gets_new_uuid() {
     let fixture = Fixture::with_directory_verdict(3, Some(DataDirVerdict::Rejected));
     let identity = fixture.node.shared.replica.identity();
     assert_ne!(identity.uuid, OWN_UUID);
@@ -116,7 +116,7 @@ fn rejected_directory_gets_new_uuid() {
 }
 
 #[test]
-fn unregistered_node_blocks_gc() {
+fn node_blocks_gc_until_peers_accept_its_data_dir() {
     let mut fixture = Fixture::with_directory_verdict(3, None);
     let body = GcMessage::Vote {
         is_second_vote: false,
@@ -141,7 +141,7 @@ fn unregistered_node_blocks_gc() {
 }
 
 #[test]
-fn rejected_directory_quarantines_its_records() {
+fn node_sets_its_records_aside_when_peers_reject_its_data_dir() {
     let (mut fixture, key) = with_record();
     fixture.directory_verdict = Some(DataDirVerdict::Rejected);
     fixture.advance_ms(2_500);
@@ -178,7 +178,7 @@ fn cloned_directory_is_detected_and_gets_new_uuid() {
 }
 
 #[test]
-fn interrupted_quarantine_resumes_after_restart() {
+fn setting_stale_records_aside_resumes_after_restart() {
     let (mut fixture, key) = with_record();
     fixture.directory_verdict = Some(DataDirVerdict::Rejected);
     fixture.hold_disk_completions();
@@ -193,7 +193,7 @@ fn interrupted_quarantine_resumes_after_restart() {
 }
 
 #[test]
-fn in_flight_write_is_not_acknowledged_after_quarantine() {
+fn in_flight_write_is_not_acknowledged_after_peers_reject_data_dir() {
     let (mut fixture, key) = with_record();
     fixture.directory_verdict = Some(DataDirVerdict::Rejected);
     fixture.hold_disk_completions();
@@ -211,7 +211,7 @@ fn in_flight_write_is_not_acknowledged_after_quarantine() {
 }
 
 #[test]
-fn fetch_is_rejected_during_quarantine() {
+fn peer_read_is_rejected_while_node_sets_stale_records_aside() {
     let (mut fixture, key) = with_record();
     fixture.directory_verdict = Some(DataDirVerdict::Rejected);
     fixture.hold_disk_completions();
@@ -235,7 +235,7 @@ fn fetch_is_rejected_during_quarantine() {
 }
 
 #[test]
-fn incarnation_advances_only_after_writes() {
+fn rollback_detection_counter_advances_only_after_writes() {
     let mut fixture = Fixture::new(3);
     let before = newest_incarnation(&fixture);
     fixture.advance_ms(5_000);
@@ -310,7 +310,7 @@ fn lost_directory_is_rebuilt_before_serving() {
 }
 
 #[test]
-fn rejected_directory_never_reverts_to_old_uuid() {
+fn data_dir_rejected_by_one_peer_keeps_new_uuid_if_another_accepts_old_one() {
     let mut fixture = Fixture::with_directory_verdict(3, None);
     let (number, nonce) = fixture.node.shared.replica.identity().incarnations.newest();
     fixture.hold_disk_completions();

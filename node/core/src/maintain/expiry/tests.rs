@@ -31,7 +31,7 @@ fn delete_due_rows(fixture: &mut Fixture) {
 }
 
 #[test]
-fn expiry_finds_row_written_behind_cursor() {
+fn value_expires_although_scheduled_behind_position_of_expiry_scan() {
     let mut fixture = with_expiring_key();
     fixture.advance_ms(10_000);
     assert!(!is_removed(&fixture), "a slow clock may still show it");
@@ -72,7 +72,7 @@ fn overdue_expiry_skips_pauses_between_pages() {
 }
 
 #[test]
-fn stale_due_row_is_deleted_without_expiring_value() {
+fn stale_expiry_schedule_row_is_deleted_without_expiring_value() {
     let mut fixture = Fixture::new(1);
     fixture.put("session", |_| ());
     let key = fixture.record_key("session");
@@ -96,7 +96,7 @@ fn stale_due_row_is_deleted_without_expiring_value() {
 }
 
 #[test]
-fn due_rows_are_rebuilt_after_block_loss() {
+fn expiry_schedule_is_rebuilt_after_disk_block_loss() {
     let mut fixture = with_expiring_key();
     delete_due_rows(&mut fixture);
     fixture.node.handle_lost_token_ranges(vec![Gap {
@@ -109,7 +109,7 @@ fn due_rows_are_rebuilt_after_block_loss() {
 }
 
 #[test]
-fn scrub_restores_missing_row_of_overdue_expiry() {
+fn scrub_reschedules_expired_value_missing_from_expiry_schedule() {
     let mut fixture = with_expiring_key();
     delete_due_rows(&mut fixture);
     fixture.advance_ms(40_000);

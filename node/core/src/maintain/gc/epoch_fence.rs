@@ -3,7 +3,7 @@
 //! A fence raises the GC epoch of a slot, so that the node rejects records that were read earlier. The node
 //! acknowledges the fence once the new GC epoch is durable.
 //!
-//! Not decided here: how GC epochs are stored and put into force (`lifecycle::gc_epochs`).
+//! Not decided here: how GC epochs are stored and put into force (`data_directory::gc_epochs`).
 
 use quorate_ring::NodeId;
 
@@ -63,7 +63,7 @@ impl TombstoneGcInitiator {
                     Err(readiness) => respond_to_fence(cx, from, id, readiness),
                 }
             }
-            // The node routes this message to the `lifecycle` module, so it never arrives here.
+            // The node routes this message to the `data_directory` module, so it never arrives here.
             GcMessage::StaleGcEpoch { .. } => {}
             GcMessage::Voted { .. } | GcMessage::Fenced { .. } | GcMessage::Committed { .. } => {
                 let body = ReplyBody::Message(Message::Gc { id, body });

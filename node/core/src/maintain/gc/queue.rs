@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn gc_queue_rotates_slots_and_limits_batch_size() {
+    fn gc_queue_serves_key_ranges_in_turn_and_limits_batch_size() {
         let mut queue = GcQueue::default();
         let many = (0..100).map(|key| candidate(3, key)).collect();
         queue.requeue(3, many);

@@ -129,7 +129,7 @@ fn blocking_nodes(fixture: &Fixture) -> Vec<NodeId> {
 }
 
 #[test]
-fn gc_purges_tombstone_after_all_votes_and_fences() {
+fn gc_purges_tombstone_once_all_nodes_agree_and_block_older_writes() {
     let (mut fixture, key) = with_tombstone();
     enqueue_tombstone(&mut fixture, &key);
     for vote in take_gc_messages(&mut fixture) {
@@ -211,7 +211,7 @@ fn with_fenced_compaction() -> (Fixture, String) {
 }
 
 #[test]
-fn counter_compaction_needs_second_vote_after_fence() {
+fn counter_compaction_needs_second_vote_after_older_writes_are_blocked() {
     for agrees in [true, false] {
         let (mut fixture, key) = with_fenced_compaction();
         let mut votes = take_gc_messages(&mut fixture);
@@ -255,7 +255,7 @@ fn down_member_blocks_gc() {
 }
 
 #[test]
-fn unstaged_joining_node_does_not_block_gc() {
+fn node_that_only_asked_to_join_does_not_block_gc() {
     let (mut fixture, key) = with_tombstone();
     fixture
         .node
@@ -266,7 +266,7 @@ fn unstaged_joining_node_does_not_block_gc() {
 }
 
 #[test]
-fn staged_nonmember_blocks_gc_until_empty() {
+fn node_in_planned_join_blocks_gc_until_it_reports_holding_no_data() {
     let (mut fixture, key) = with_tombstone();
     fixture
         .node
@@ -345,7 +345,7 @@ fn voter_rejects_tombstone_below_minimum_age() {
 }
 
 #[test]
-fn gc_fence_is_rejected_while_slot_has_hints() {
+fn node_with_hints_in_key_range_does_not_raise_its_gc_epoch() {
     let mut fixture = Fixture::new(5);
     let key = fixture.key_by_ownership(false);
     let record_key = fixture.record_key(&key);
@@ -372,7 +372,7 @@ fn gc_fence_is_rejected_while_slot_has_hints() {
 }
 
 #[test]
-fn gc_fence_is_acknowledged_once_durable() {
+fn gc_epoch_raise_is_acknowledged_once_durable() {
     let (mut fixture, key) = with_tombstone();
     let request = fence(&fixture, &key);
     fixture.hold_disk_completions();
@@ -387,7 +387,7 @@ fn gc_fence_is_acknowledged_once_durable() {
 }
 
 #[test]
-fn same_gc_fence_from_second_initiator_is_rejected() {
+fn request_to_raise_gc_epoch_may_be_repeated_only_by_same_node() {
     let (mut fixture, key) = with_tombstone();
     let request = fence(&fixture, &key);
     let mut send = |from| send_request(&mut fixture, from, request.clone());
@@ -401,7 +401,7 @@ fn same_gc_fence_from_second_initiator_is_rejected() {
 }
 
 #[test]
-fn gc_commit_without_fence_deletes_nothing() {
+fn gc_commit_deletes_nothing_until_older_writes_are_blocked() {
     let (mut fixture, key) = with_tombstone();
     let request = fence(&fixture, &key);
     let commit_request = commit(&fixture, &key);
@@ -426,7 +426,7 @@ fn gc_requests_from_stale_epoch_are_rejected() {
 }
 
 #[test]
-fn member_with_unrecorded_directory_accepts_gc_fence() {
+fn member_raises_gc_epoch_although_config_lacks_its_data_dir_id() {
     let (mut fixture, key) = with_tombstone();
     let unnamed = ConfigVoter {
         node: node_id(1),
@@ -483,7 +483,7 @@ fn write_after_gc_vote_survives_commit() {
 }
 
 #[test]
-fn write_with_stale_gc_epoch_is_reread_and_resent() {
+fn write_rejected_as_older_than_last_gc_is_reread_and_resent() {
     let mut fixture = Fixture::new(3);
     let key = fixture.key_by_ownership(true);
     let put = fixture.put(&key, |write| write.w = Some(2));
@@ -505,7 +505,7 @@ fn write_with_stale_gc_epoch_is_reread_and_resent() {
 }
 
 #[test]
-fn repeated_gc_epoch_reports_cause_one_write() {
+fn repeated_reports_of_same_gc_epoch_cause_one_disk_write() {
     let mut fixture = Fixture::new(3);
     let ring = fixture.config().epoch;
     let first = GcEpoch::ZERO.next(ring);

@@ -177,7 +177,7 @@ fn owner_confirms_hash_only_for_identical_record() {
 }
 
 #[test]
-fn ring_change_cancels_pending_handoff_receipt() {
+fn handoff_is_not_confirmed_if_ring_changes_before_it_is_on_disk() {
     let mut fixture = Fixture::new(3);
     fixture.hold_disk_completions();
     fixture.adopt_config(&ring_change_config(&fixture.config(), &[2, 3, 4]));
@@ -187,7 +187,7 @@ fn ring_change_cancels_pending_handoff_receipt() {
 }
 
 #[test]
-fn cleanup_rescans_only_after_ring_change_even_if_missed() {
+fn node_rescans_for_unowned_records_only_if_ring_may_have_changed() {
     let (mut fixture, config, keys) = with_unowned_keys();
     fixture.adopt_config(&config);
     // Only a scan would find this record.
@@ -205,7 +205,7 @@ fn cleanup_rescans_only_after_ring_change_even_if_missed() {
 }
 
 #[test]
-fn transfer_share_propagates_and_persists_without_new_epoch() {
+fn transfer_throttle_setting_spreads_and_persists_without_config_change() {
     let mut fixture = Fixture::new(1);
     fixture.advance_ms(5_000);
     let config = fixture.config();

@@ -89,7 +89,7 @@ fn hint_is_deleted_after_durable_receipt() {
 }
 
 #[test]
-fn departed_node_is_clean_only_after_delivering_hints() {
+fn departed_node_finishes_cleanup_only_after_delivering_hints() {
     let key = Fixture::new(5).key_by_ownership(false);
     let (mut fixture, _) = hint_holder(&key);
     fixture.adopt_config(&stable_config(&fixture.config(), &[2, 3, 4, 5]));
@@ -293,7 +293,7 @@ fn low_disk_accepts_only_delete_hints() {
 }
 
 #[test]
-fn departed_node_with_hint_sends_no_clean_report() {
+fn departed_node_with_hint_does_not_tell_peers_that_cleanup_is_done() {
     let reports_clean = |mut fixture: Fixture| {
         fixture.adopt_config(&stable_config(&fixture.config(), &[2, 3, 4, 5]));
         fixture.take_sent_messages(|_| Some(()));

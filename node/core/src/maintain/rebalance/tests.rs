@@ -179,7 +179,7 @@ fn ring_change_commits_after_majority_accepts() {
 }
 
 #[test]
-fn proposal_records_directory_of_leaving_member() {
+fn ring_change_proposal_records_data_dir_id_of_leaving_member() {
     let mut fixture = Fixture::new(4);
     stage_one(
         &mut fixture,
@@ -354,7 +354,7 @@ fn forced_commit_requires_majority_to_be_down() {
 }
 
 #[test]
-fn second_suspension_raises_gc_epoch_despite_missed_config() {
+fn second_rebuild_of_member_raises_gc_epoch_despite_missed_config() {
     let mut fixture = Fixture::new(3);
     let lost =
         |config: &ClusterConfig| config.with_suspended_members(&[node_id(2)], "lost".to_owned());
@@ -372,7 +372,7 @@ fn second_suspension_raises_gc_epoch_despite_missed_config() {
 }
 
 #[test]
-fn idle_progress_reports_rotate_through_all_members() {
+fn idle_node_sends_progress_report_to_every_member_in_turn() {
     let mut fixture = Fixture::new(5);
     fixture.advance_ms(10_000);
     let reports = |fixture: &mut Fixture| {
@@ -393,7 +393,7 @@ fn idle_progress_reports_rotate_through_all_members() {
 }
 
 #[test]
-fn aborted_join_does_not_quarantine_records() {
+fn aborted_join_leaves_records_of_joining_node_in_place() {
     for is_named_anew in [false, true] {
         let mut fixture = Fixture::new(4);
         fixture.adopt_config(&stable_config(&fixture.config(), &[2, 3, 4]));

@@ -260,7 +260,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn refill_pulls_overlapping_gaps_once() {
+    fn overlapping_lost_ranges_are_refetched_once() {
         let member = |name| Member::new(name, "127.0.0.1:1", "z", 1).unwrap();
         let members = ["n1", "n2", "n3"].map(member).to_vec();
         let ring = Ring::initial(members, PartitionCount::new(16).unwrap(), 1, 3).unwrap();

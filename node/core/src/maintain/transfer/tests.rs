@@ -231,7 +231,7 @@ fn transfer_prefetches_one_page() {
 
 /// The source must throttle too, because the receiver may have no clients whose latency it could measure.
 #[test]
-fn transfer_pauses_when_source_grants_low_share() {
+fn receiver_pauses_transfer_when_source_asks_it_to_slow_down() {
     for (granted, pauses) in [(1_000, false), (20, true)] {
         let (mut fixture, first) = start_rebuild();
         respond(&mut fixture, &first, 1..2);
@@ -251,7 +251,7 @@ fn transfer_pauses_when_source_grants_low_share() {
 }
 
 #[test]
-fn source_under_client_load_grants_reduced_share() {
+fn transfer_source_under_client_load_asks_receiver_to_slow_down() {
     let mut fixture = Fixture::new(3);
     for _ in 0..5 {
         fixture.put("key", |write| write.w = Some(1));
@@ -319,7 +319,7 @@ fn keys_beyond_scan_end_are_not_assumed_absent() {
 }
 
 #[test]
-fn keys_are_not_assumed_absent_after_tracker_overflow() {
+fn transfer_keeps_concurrent_writes_when_there_are_too_many_to_track() {
     let (mut fixture, pull) = start_rebuild();
     let last = TRACKED_KEYS_MAX as u64 + 1;
     write(&mut fixture, 1..last, "ours");
@@ -340,7 +340,7 @@ fn keys_in_lost_range_are_not_assumed_absent() {
 }
 
 #[test]
-fn transfer_source_omits_excluded_placements() {
+fn transfer_source_omits_buckets_whose_replica_placement_receiver_excludes() {
     let mut fixture = Fixture::new(3);
     write(&mut fixture, 1..2, "ours");
     for (replicas, rows) in [(2, 1), (3, 0)] {

@@ -37,7 +37,7 @@ fn overlap(a: &Quorum, b: &Quorum) -> bool {
 }
 
 #[test]
-fn joint_quorum_scales_bucket_w_but_not_request_w() {
+fn change_of_n_scales_w_of_bucket_but_not_w_of_request() {
     let nodes: Nodes = (0..8).map(NodeId::new).collect();
     let bucket = BucketInfo {
         n: 3,
@@ -157,7 +157,7 @@ fn fallbacks_count_towards_w_but_not_pw() {
 }
 
 #[test]
-fn joint_quorum_caps_threshold_per_ring() {
+fn quorum_during_ring_change_is_capped_at_replica_count_of_each_ring() {
     let growing = quorum(Threshold::from_counts(2, 0), 0b001, 0b111);
     let shortfall = growing
         .shortfall(in_set(0b001), SloppyFallbacks::NONE)

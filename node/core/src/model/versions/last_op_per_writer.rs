@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn writer_table_keeps_last_op_per_writer_for_30_seconds() {
+    fn last_op_id_of_each_writer_is_remembered_for_30_seconds() {
         use RetentionDecision::{Evicted, InTable, Replaced};
         let unlisted = [dated(1, 7, 10), dated(2, 9, 11), dated(1, 8, 12)];
         let after = |ms, capacity| decide_retention(&unlisted, WRITER_RETENTION_MS + ms, capacity);
@@ -121,7 +121,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn evicted_op_is_never_mistaken_for_new(
+        fn retry_of_evicted_op_id_is_never_mistaken_for_new_write(
             steps in prop::collection::vec((0..4_u64, 0..8_u16, 1..90_000_u64, 0..90_000_u64), 1..30),
         ) {
             let mut table = Vec::new();

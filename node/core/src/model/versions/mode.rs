@@ -3,7 +3,7 @@
 //! | module | concurrent writes | in the literature |
 //! |---|---|---|
 //! | `siblings` | are all kept | multi-value register (a CRDT) |
-//! | `set` | an add wins over a remove | observed-remove set (a CRDT), on items of a bucket with siblings |
+//! | `or_set` | an add wins over a remove | observed-remove set (a CRDT), on items of a siblings bucket |
 //! | `lww` | the latest timestamp wins | last-writer-wins register (a CRDT) |
 //! | [`counter`] | add up | PN-counter (a CRDT) |
 //! | [`document`] | merge field by field | observed-remove map of multi-value registers (a CRDT) |

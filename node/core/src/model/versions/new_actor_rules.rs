@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn restart_retires_only_actors_of_earlier_processes() {
+    fn only_version_vector_entries_of_earlier_processes_count_as_predating_restart() {
         assert!(!actor_predates_restart((7, 3), 7));
         assert!(actor_predates_restart((6, 3), 7));
         assert!(
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn newer_own_dot_in_context_requires_new_actor() {
+    fn node_detects_lost_own_writes_from_newer_version_in_client_context() {
         assert!(!lost_own_writes((7, 3), (7, 3)));
         assert!(lost_own_writes((7, 3), (7, 4)));
         assert!(lost_own_writes((7, 3), (8, 1)));
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn newer_own_dot_from_replica_requires_new_actor() {
+    fn node_detects_lost_own_writes_from_newer_version_on_other_replica() {
         assert!(has_newer_own_dot(None, (7, 1)));
         assert!(!has_newer_own_dot(None, (0, 0)));
         assert!(!has_newer_own_dot(Some((7, 1)), (7, 1)));

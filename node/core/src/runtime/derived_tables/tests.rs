@@ -177,7 +177,7 @@ fn derived_table_tracks_records_despite_disk_full_errors() {
 }
 
 #[test]
-fn derived_table_is_invalidated_and_rebuilt_when_gap_closes() {
+fn derived_table_is_rebuilt_after_lost_range_is_refetched() {
     let (mut fixture, _outcomes) = node_with_table(1);
     fixture.advance_ms(1_500);
     assert_eq!(checked_row_count(&fixture), Some(2));
@@ -205,7 +205,7 @@ fn derived_table_is_invalidated_and_rebuilt_when_gap_closes() {
 }
 
 #[test]
-fn derived_table_is_invalidated_and_rebuilt_after_quarantine() {
+fn derived_table_is_rebuilt_after_stale_records_are_set_aside() {
     let (mut fixture, _outcomes) = node_with_table(3);
     fixture.advance_ms(2_000);
     assert_eq!(checked_row_count(&fixture), Some(2));

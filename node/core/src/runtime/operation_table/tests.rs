@@ -82,7 +82,7 @@ fn operation_with_past_timeout_does_not_spin() {
 }
 
 #[test]
-fn gc_epoch_and_cancel_reach_only_affected_operations() {
+fn only_affected_operations_are_notified_of_gc_or_cancellation() {
     let mut shared = shared_state(3);
     let cx = &mut shared.cx();
     let mut operations = Operations::default();
@@ -139,7 +139,7 @@ fn config_change_and_timeouts_wake_waiters_in_batches() {
 }
 
 #[test]
-fn finished_operation_leaves_all_indexes() {
+fn finished_operation_is_removed_from_all_lookup_tables() {
     let (_, mut operations) = one_operation();
     assert_eq!(operations.handles_of_type::<CountingOp>(), [HANDLE].into());
     assert_eq!(operations.forwarded_request_count(), 1);

@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn watcher_range_widths_are_rounded_to_bound_lookups() {
+    fn watched_range_widths_are_rounded_so_that_writes_need_few_lookups() {
         let mut watchers = Watchers::default();
         for last in 0..4_096 {
             watchers.insert(

@@ -135,7 +135,7 @@ fn request_without_required_role_is_denied() {
 }
 
 #[test]
-fn late_write_reads_replicas_before_applying() {
+fn write_delayed_in_transit_reads_replicas_before_applying() {
     let mut fixture = Fixture::new(3);
     let key = fixture.key_by_ownership(true);
     let now = fixture.now.wall_ms;
@@ -340,7 +340,7 @@ fn slow_client_clock_does_not_shorten_ttl() {
 }
 
 #[test]
-fn reads_of_freed_bucket_generation_are_rejected() {
+fn reads_of_bucket_contents_deleted_after_bulk_load_are_rejected() {
     let mut fixture = Fixture::new(3);
     let key = fixture.record_key("k");
     let get = fixture.get("k", 2);

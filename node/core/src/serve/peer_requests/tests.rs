@@ -136,7 +136,7 @@ fn replica_rejects_different_value_with_same_dot() {
 }
 
 #[test]
-fn unregistered_replica_responds_overloaded() {
+fn replica_rejects_writes_as_overloaded_until_peers_accept_its_data_dir() {
     let mut fixture = Fixture::with_directory_verdict(3, None);
     let key = fixture.key_by_ownership(true);
     let record = fixture.record_written_by_peer(&key, "value");
@@ -219,7 +219,7 @@ fn digest_omits_large_values() {
 }
 
 #[test]
-fn rebuilding_replica_marks_responses_suspect() {
+fn rebuilding_replica_flags_responses_as_possibly_incomplete() {
     let mut fixture = Fixture::with_directory_verdict(3, Some(DataDirVerdict::Rejected));
     let key = fixture.key_by_ownership(true);
     let (state, suspect, _) = fetch(&mut fixture, &key, None);

@@ -145,7 +145,7 @@ fn maintenance_reply(fixture: &Fixture, request: u64) -> MaintenanceReply {
 }
 
 #[test]
-fn quarantine_discard_rejects_too_many_ids() {
+fn request_to_discard_set_aside_records_rejects_too_many_ids() {
     let mut fixture = Fixture::new(1);
     let most = discard(&mut fixture, QUARANTINE_ITEMS_MAX);
     maintenance_reply(&fixture, most);

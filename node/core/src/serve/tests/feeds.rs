@@ -195,7 +195,7 @@ fn start_waiter() -> (Fixture, u64) {
 }
 
 #[test]
-fn waiter_rewatches_after_rebuild_but_not_unrelated_bucket_change() {
+fn long_poll_resubscribes_after_replica_rebuild_but_not_unrelated_bucket_change() {
     let (mut fixture, _) = start_waiter();
     let (peer, (id, _)) = take_watches(&mut fixture)[0];
     fixture.receive_from(peer, Message::Watching { id });

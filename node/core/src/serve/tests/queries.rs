@@ -98,7 +98,7 @@ fn sort_keys(fixture: &Fixture, request: u64) -> String {
 
 /// The two owners that agree may be the only ones that have a write which was never acknowledged.
 #[test]
-fn query_during_ring_change_gets_items_new_owners_may_lack() {
+fn query_during_ring_change_rereads_items_that_new_replicas_may_lack() {
     let mut fixture = with_items("a");
     fixture.adopt_config(&ring_change_config(&fixture.config(), &[1, 4, 5]));
     let request = query(&mut fixture, |_| {});
@@ -108,7 +108,7 @@ fn query_during_ring_change_gets_items_new_owners_may_lack() {
 }
 
 #[test]
-fn query_gets_only_items_on_which_owners_differ() {
+fn query_rereads_only_items_on_which_replicas_differ() {
     let mut fixture = with_items("abcd");
     let agreed = query(&mut fixture, |_| {});
     reply(&mut fixture, |_| {});
@@ -212,7 +212,7 @@ fn query_fails_fast_while_too_many_owners_build_index() {
 }
 
 #[test]
-fn index_query_hits_on_one_owner_and_reports_stale_entries() {
+fn index_query_finds_item_indexed_on_one_replica_and_reports_stale_entries() {
     let mut fixture = with_items("a");
     let page = query(&mut fixture, use_index);
     let read = fixture.take_range_reads().remove(0);

@@ -98,7 +98,7 @@ fn listing_scan_across_epoch_change_is_rejected() {
 }
 
 #[test]
-fn epoch_change_rejects_range_read_only_if_fenced() {
+fn config_change_rejects_range_read_only_if_it_asks_for_epoch_check() {
     let (mut fixture, reads) = quorum_reads();
     for mut read in reads
         .into_iter()
@@ -111,7 +111,7 @@ fn epoch_change_rejects_range_read_only_if_fenced() {
 }
 
 #[test]
-fn records_lost_during_scan_are_reported_as_gap() {
+fn range_read_reports_records_lost_during_its_scan() {
     let (mut fixture, reads) = quorum_reads();
     let mut read_with_loss = |read: &ReadRange| {
         fixture.node.shared.cluster.gaps.clear();
@@ -205,7 +205,7 @@ fn listing_concurrency_limit_does_not_block_transfers() {
 }
 
 #[test]
-fn quarantine_page_excludes_other_metadata() {
+fn listing_of_set_aside_records_excludes_other_metadata() {
     let mut fixture = Fixture::new(3);
     assert!(!fixture.table_contents(Table::Meta).is_empty());
     assert_eq!(

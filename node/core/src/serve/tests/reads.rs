@@ -140,7 +140,7 @@ fn large_get_flood_does_not_block_small_requests() {
 }
 
 #[test]
-fn read_restarts_only_after_gc_in_own_slot() {
+fn read_restarts_only_after_gc_in_its_key_range() {
     let mut fixture = Fixture::new(3);
     fixture.get("cart", 2);
     take_fetches(&mut fixture);
@@ -213,7 +213,7 @@ fn recovery_does_not_count_empty_rebuilding_replica() {
 }
 
 #[test]
-fn suspect_record_is_flagged_and_never_sent_as_digest() {
+fn possibly_incomplete_record_is_flagged_and_never_sent_as_digest() {
     let (fixture, _) = with_suspect_record();
     let key = fixture.record_key("cart");
     let stored =
@@ -232,7 +232,7 @@ fn suspect_record_is_flagged_and_never_sent_as_digest() {
 }
 
 #[test]
-fn record_stays_suspect_after_read_of_one_other_replica() {
+fn record_stays_flagged_as_incomplete_after_read_of_only_one_other_replica() {
     let (mut fixture, stored) = with_suspect_record();
     let get = fixture.get("cart", 1);
     let (from, id) = take_fetches(&mut fixture)[0];
@@ -242,7 +242,7 @@ fn record_stays_suspect_after_read_of_one_other_replica() {
 }
 
 #[test]
-fn suspect_record_is_repaired_once_after_read_of_all_replicas() {
+fn possibly_incomplete_record_is_repaired_once_after_read_of_all_replicas() {
     let (mut fixture, stored) = with_suspect_record();
     let newer = put(Some(&stored), &mut dot_allocator(8), 2, &[], Some("eggs"));
     fixture.get("cart", 2);

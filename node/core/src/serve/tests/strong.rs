@@ -160,7 +160,7 @@ fn slow_local_proposal_is_retried_at_another_owner() {
 }
 
 #[test]
-fn suspended_owner_forwards_strong_write_immediately() {
+fn rebuilding_replica_forwards_strong_write_immediately() {
     let (mut fixture, key) = first_owner();
     let suspended = fixture
         .config()
@@ -400,7 +400,7 @@ fn repaired_acceptors() -> ([Fixture; 2], RecordKey) {
 }
 
 #[test]
-fn repaired_state_is_accepted_unless_higher_round_was_promised() {
+fn repaired_strong_record_counts_as_accepted_unless_higher_ballot_was_promised() {
     let (fixtures, record_key) = repaired_acceptors();
     let accepted = fixtures.map(|fixture| {
         let stored = &fixture.table_contents(Table::Objects)[0].1;
@@ -428,7 +428,7 @@ fn strong_query_row_has_digest_only_if_accepted() {
 
 /// Only n2 has accepted a write. A get may ignore it, but a feed must not: its cursor passes n2's entry.
 #[test]
-fn strong_feed_returns_state_at_least_as_new_as_notifier() {
+fn strong_feed_returns_write_that_only_one_replica_has_accepted() {
     let (mut writer, key) = first_owner();
     let record = write(&mut writer, &key, None);
     let options = BucketOptions {
@@ -520,7 +520,7 @@ fn former_owner_hands_off_superseded_strong_state() {
 }
 
 #[test]
-fn former_owner_deletes_bare_promise_without_handoff() {
+fn former_replica_deletes_paxos_promise_without_value_and_skips_handoff() {
     let (mut fixture, key) = first_owner();
     strong_put(&mut fixture, &key);
     fixture.advance_ms(10_000);

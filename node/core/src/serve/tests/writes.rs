@@ -25,7 +25,7 @@ fn is_sent_to(fixture: &mut Fixture, replica: NodeId) -> bool {
 }
 
 #[test]
-fn ack_survives_config_change_unless_replica_is_suspended() {
+fn ack_still_counts_after_config_change_unless_replica_is_being_rebuilt() {
     let (mut fixture, holder) = put_with_two_of_three_acks();
     fixture.adopt_config(&fixture.config().with_data_dir_ids(&[], String::new()));
     assert!(!is_sent_to(&mut fixture, holder));
@@ -39,7 +39,7 @@ fn ack_survives_config_change_unless_replica_is_suspended() {
 }
 
 #[test]
-fn write_is_resent_only_after_gc_in_own_slot() {
+fn write_is_resent_only_after_gc_in_its_key_range() {
     let (mut fixture, _) = put_with_two_of_three_acks();
     raise_gc_epoch(&mut fixture, "cart", 1);
     assert_eq!(fixture.take_replicate_messages(), []);
@@ -78,7 +78,7 @@ fn rejecting_replica_gets_fallback_unless_overloaded() {
 }
 
 #[test]
-fn fallback_with_counted_hint_is_not_reused() {
+fn fallback_that_counts_towards_w_gets_no_second_hint() {
     let (mut fixture, ..) = put_with_hint();
     fixture.advance_ms(5_000);
     assert_eq!(take_hints(&mut fixture), []);
@@ -125,7 +125,7 @@ fn after_failed_read(change: fn(&mut WriteRequest)) -> (Fixture, u64) {
 }
 
 #[test]
-fn failed_pre_read_fails_conditional_write_but_not_retry() {
+fn failed_read_before_write_fails_conditional_put_but_not_retried_put() {
     let (fixture, retry) = after_failed_read(|write| write.retry = true);
     fixture.expect_written(retry);
     let (fixture, conditional) = after_failed_read(|write| write.condition = Condition::IfAbsent);

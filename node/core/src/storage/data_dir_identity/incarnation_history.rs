@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cloned_directories_share_only_earlier_incarnations() {
+    fn cloned_data_dirs_share_only_history_from_before_cloning() {
         let common = (1..=20).fold(Incarnations::default(), Incarnations::with_next_incarnation);
         let one = common.with_next_incarnation(100).with_next_incarnation(101);
         let two = common.with_next_incarnation(200);

@@ -9,7 +9,7 @@
 //! A member stores an announcement before it responds, and passes it on, so that members that were
 //! down learn it too.
 //!
-//! `registration` decides how many members must accept a directory, and what happens after a rejection.
+//! `peer_registration` decides how many members must accept a directory, and what happens after a rejection.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -413,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_restarted_directory_is_accepted_until_table_is_full() {
+    fn unknown_used_data_dir_is_accepted_only_while_none_can_have_been_forgotten() {
         let mut incarnation_table = IncarnationTable::default();
         let announce = |incarnation_table: &mut IncarnationTable, uuid, boot| {
             let nonces: Vec<u64> = (1..=boot).collect();
@@ -449,7 +449,7 @@ mod tests {
     }
 
     #[test]
-    fn merged_peer_entries_detect_rollback() {
+    fn data_dir_rollback_is_detected_from_history_learned_from_peer() {
         let mut one = IncarnationTable::default();
         let mut two = IncarnationTable::default();
         one.check_rollback_or_clone(NODE, &announcement(UUID, 1, &[1, 2, 3]));

@@ -1,4 +1,4 @@
-//! The lifecycle state of this node's process. `lifecycle::registration` decides it.
+//! The lifecycle state of this node's process. `peer_registration` decides it.
 
 /// Whether this process may act for its node.
 ///

@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn new_watcher_counts_earlier_load_reports_once() {
+    fn newly_opened_dashboard_counts_earlier_load_reports_once() {
         let (busy, watcher) = (LoadHistory::new(), LoadHistory::new());
         let (from, to) = (NodeId::new(1), NodeId::new(2));
         let [first, _] = [100, 101].map(|second| {

@@ -548,7 +548,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lost_entries_invalidate_only_base_entries_in_their_range() {
+    fn corrupt_part_of_incremental_backup_hides_only_same_range_of_base_backup() {
         let layers = [("b?d", '2'), ("c?", '1'), ("abcde", '0')].map(|(keys, age)| {
             keys.bytes().map(move |key| {
                 let position = (

@@ -27,8 +27,8 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::{
     detect_format,
+    misquoted_rows::ValidatingRowReader,
     numbers::{NumericSortOrderCheck, cell_to_json_number, padded_sort_key},
-    row_checks::ValidatingRowReader,
     row_parser::{BYTE_ORDER_MARK, TextLineReader},
 };
 use crate::cli::{

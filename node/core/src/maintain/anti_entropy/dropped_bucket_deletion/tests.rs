@@ -143,7 +143,7 @@ fn bucket_drop_resumes_after_restart() {
 }
 
 #[test]
-fn stored_leaf_hash_excludes_buckets_missing_from_seal() {
+fn merkle_trees_match_records_after_new_bucket_is_dropped_just_before_restart() {
     let mut fixture = Fixture::new(3);
     change_buckets(&mut fixture, |catalogue| {
         catalogue
@@ -207,7 +207,7 @@ fn listing_and_index_build_scan_only_their_bucket() {
 }
 
 #[test]
-fn refill_pulls_only_affected_bucket() {
+fn refetch_of_lost_range_scans_only_affected_bucket() {
     let (mut fixture, small) = with_two_buckets();
     let bucket = Some(small);
     fixture.node.handle_lost_token_ranges(vec![Gap {

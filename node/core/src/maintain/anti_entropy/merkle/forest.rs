@@ -14,8 +14,8 @@
 //! A corrupt record contributes a hash unique to this node, so that its leaf differs from every peer's.
 //! A leaf whose hash is uncertain is scanned again.
 
-mod persisted_hashes;
 mod persistence;
+mod persistence_state;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,7 +23,7 @@ use bytes::Bytes;
 use litemap::LiteMap;
 use quorate_ring::{NodeId, NodeUuid, Placement};
 
-use self::persisted_hashes::{BATCH_LEAVES, PersistedHashes};
+use self::persistence_state::{BATCH_LEAVES, PersistedHashes};
 use super::leaf_set::LeafSet;
 use crate::{
     cluster::buckets::Catalogue,

@@ -39,7 +39,7 @@ fn race_bucket_drop(later: usize) -> &'static str {
 }
 
 #[test]
-fn identical_change_by_other_node_is_not_reported_as_success() {
+fn bucket_drop_that_loses_race_to_identical_drop_does_not_report_success() {
     assert_eq!(race_bucket_drop(0), "unknown_bucket");
     assert_eq!(race_bucket_drop(1), "unknown_bucket");
     assert_eq!(race_bucket_drop(2), "unknown_outcome");
@@ -72,7 +72,7 @@ fn replication_factor_may_exceed_node_count() {
 }
 
 #[test]
-fn bucket_change_waits_for_live_nonmember() {
+fn bucket_change_waits_for_confirmation_from_live_node_outside_ring() {
     let mut fixture = Fixture::new(1);
     let shared = &mut fixture.node.shared;
     shared

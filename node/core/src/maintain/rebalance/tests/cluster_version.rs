@@ -82,7 +82,7 @@ fn lone_initial_member_reports_no_unfinished_upgrade() {
 }
 
 #[test]
-fn unfinalized_config_stops_only_new_initial_member() {
+fn config_of_unfinalized_upgrade_stops_only_bootstrapping_node() {
     let mut initial_member = Fixture::with_directory_verdict(3, None);
     let mut old = initial_member
         .config()

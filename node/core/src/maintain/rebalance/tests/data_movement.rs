@@ -186,7 +186,7 @@ fn transfer_sends_no_unowned_records_to_remote_site() {
 }
 
 #[test]
-fn read_switch_waits_for_all_transfers() {
+fn reads_switch_to_new_ring_only_after_all_transfers_finish() {
     let mut fixture = Fixture::new(3);
     fixture.adopt_config(&ring_change_config(&fixture.config(), &[1, 2, 3, 4]));
     fixture.reply_to_transfer_requests(&[]);

@@ -25,7 +25,7 @@ fn step() -> impl Strategy<Value = LeaseStep> {
 
 proptest! {
     #[test]
-    fn actor_epochs_are_unique_and_within_durable_lease(
+    fn version_vector_actor_ids_are_unique_and_reserved_on_disk_before_use(
         steps in prop::collection::vec(step(), 1..40),
     ) {
         let mut durable = 1 + ACTOR_EPOCHS_PER_LEASE;
@@ -66,7 +66,7 @@ proptest! {
 }
 
 #[test]
-fn epoch_lease_is_extended_when_80_percent_used() {
+fn more_actor_ids_are_reserved_when_80_percent_are_used() {
     let mut dot_allocator = fixtures::dot_allocator(1);
     for _ in 0..ACTOR_EPOCHS_PER_LEASE / 5 * 4 - 1 {
         dot_allocator.allocate_actor_epoch().unwrap();

@@ -61,7 +61,7 @@ fn context_with_unknown_format_reports_version() {
 
 proptest! {
     #[test]
-    fn sealed_context_round_trips(
+    fn authenticated_context_round_trips(
         context in context(),
         key in prop::collection::vec(any::<u8>(), 0..40),
     ) {

@@ -192,7 +192,7 @@ fn merge_rejects_different_values_with_same_dot() {
 }
 
 #[test]
-fn absent_key_lost_writes_or_restart_start_new_actor() {
+fn absent_key_lost_writes_or_restart_start_new_version_vector_entry() {
     let mut first = dot_allocator(1);
     let one = put(None, &mut first, 1, &[], Some("one"));
     let two = put(Some(&one), &mut first, 2, &[], Some("two"));
@@ -222,7 +222,7 @@ fn absent_key_lost_writes_or_restart_start_new_actor() {
 }
 
 #[test]
-fn receiving_own_lost_write_starts_new_actor() {
+fn receiving_own_lost_write_starts_new_version_vector_entry() {
     let mut a = dot_allocator(1);
     let one = put(None, &mut a, 1, &[], Some("one"));
     let received = merge_remote_state(None, one.clone(), &mut a).expect("nothing conflicts");
@@ -240,7 +240,7 @@ fn receiving_own_lost_write_starts_new_actor() {
 }
 
 #[test]
-fn exhausted_epoch_lease_rejects_writes_and_merges() {
+fn writes_and_merges_are_rejected_when_reserved_actor_ids_run_out() {
     let mut empty = DotAllocator::new(uuid(1), 5, 5);
     let rejected = apply_client_write(None, &mut empty, write(1, Some("one")));
     assert_eq!(rejected, ClientWriteOutcome::LeaseExhausted);
@@ -298,7 +298,7 @@ fn superseded_op_ids_expire_after_15_minutes() {
 }
 
 #[test]
-fn op_ids_in_segment_expire() {
+fn all_old_op_ids_of_busy_key_expire_after_retry_window() {
     let mut late = write(1_000, Some("v"));
     late.now_ms += 2 * RECENT_WINDOW_MS;
     let current = apply_write(Some(&overwritten(200, 10)), &mut dot_allocator(1), late);
@@ -306,7 +306,7 @@ fn op_ids_in_segment_expire() {
 }
 
 #[test]
-fn lagging_replica_converges_to_same_op_id_segment() {
+fn lagging_replica_converges_to_same_stored_op_ids() {
     let mut behind = overwritten(100, 1_000);
     let mut current = overwritten(150, 1_000);
     behind.merge(&current).expect("no dot is reused");
@@ -336,7 +336,7 @@ fn lagging_replica_converges_to_same_op_id_segment() {
 }
 
 #[test]
-fn retry_older_than_dedup_horizon_is_rejected() {
+fn retry_older_than_remembered_op_ids_is_rejected() {
     let current = overwritten(200, 1_000);
     let mut old = write(5, Some("v"));
     old.sent_ms = Some(old.written_at_ms + 5_000);
@@ -371,7 +371,7 @@ fn unconfirmed_fast_clock_evicts_no_op_ids() {
 }
 
 #[test]
-fn merge_propagates_dedup_horizon() {
+fn merge_propagates_time_up_to_which_op_ids_are_forgotten() {
     let mut other = put(None, &mut dot_allocator(2), 5_000, &[], Some("other"));
     let current = overwritten(200, 1_000);
     assert!(other.merge(&current).expect("no dot is reused"));

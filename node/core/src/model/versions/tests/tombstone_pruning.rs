@@ -167,7 +167,7 @@ fn pruning_keeps_most_recently_expired_values() {
 }
 
 #[test]
-fn pruned_tombstone_op_id_is_recorded_unless_still_live() {
+fn op_id_of_pruned_tombstone_is_remembered_unless_live_value_has_it() {
     let value = put(None, &mut dot_allocator(1), 1, &[], Some("milk"));
     for (id, remembered) in [(1, 0), (2, 1)] {
         let mut both = put(None, &mut dot_allocator(2), id, &[], None);

@@ -153,7 +153,7 @@ fn mutated_or_truncated_cursor_returns_page_or_error() {
 }
 
 #[test]
-fn forced_change_invalidates_only_cursors_of_skipped_epochs() {
+fn forced_ring_change_invalidates_only_cursors_from_configs_it_may_have_lost() {
     let (mut fixture, mut cursor) = mid_snapshot_cursor();
     let forced = RingEpoch::new(cursor.epoch.get() + 1);
     fixture

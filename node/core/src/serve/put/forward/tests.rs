@@ -132,7 +132,7 @@ fn strong_key(fixture: &Fixture, meets: impl Fn(&[NodeId]) -> bool) -> String {
 }
 
 #[test]
-fn strong_write_abandoned_by_last_owner_waits_for_next_ring() {
+fn strong_write_with_unknown_outcome_on_only_replica_is_retried_in_next_ring() {
     for switches in [true, false] {
         let mut fixture = with_strong(1);
         let change = ring_change_config(&fixture.config(), &[1, 2, 3, 4]);
@@ -205,7 +205,7 @@ fn rejection_with_outstanding_attempt_becomes_unknown_outcome() {
 }
 
 #[test]
-fn resent_strong_write_rejection_is_final_only_if_stored() {
+fn rejection_of_resent_strong_write_is_unknown_outcome_unless_marked_definite() {
     for code in [
         ErrorCode::Conflict,
         ErrorCode::NotFound,
@@ -231,7 +231,7 @@ fn resent_strong_write_rejection_is_final_only_if_stored() {
 }
 
 #[test]
-fn unknown_outcome_keeps_the_cause_of_a_rejection_but_not_its_outcome() {
+fn rejection_turned_into_unknown_outcome_keeps_cause_but_drops_not_applied_claim() {
     let error = |text| ErrorBody::new(ErrorCode::NotFound, text);
     let typed = error("reworded")
         .not_applied()
@@ -345,7 +345,7 @@ fn duplicate_rejection_does_not_affect_later_attempt() {
 
 /// A coordinator may apply a write, restart before it responds, and then reject the next attempt.
 #[test]
-fn later_rejections_leave_outstanding_attempt_unknown() {
+fn outcome_is_unknown_if_first_forward_gets_no_response_and_retries_are_rejected() {
     let mut fixture = with_strong(1);
     let key = strong_key(&fixture, |_| true);
     let put = fixture.put(&key, |write| "strong".clone_into(&mut write.bucket));

@@ -123,7 +123,7 @@ fn ordinary_put_skips_pre_read() {
 }
 
 #[test]
-fn retried_or_restarted_put_tries_to_read_one_site() {
+fn retried_or_restarted_put_first_tries_to_read_replicas_in_one_site() {
     let read = PreReadRequirement::BestEffort(overlapping(1));
     for retry in [
         RetryStatus::Possible,
@@ -166,7 +166,7 @@ fn lww_put_pre_reads_only_with_strict_majority() {
 }
 
 #[test]
-fn patch_requires_pre_read_only_if_strict_and_r_at_most_w() {
+fn patch_must_read_replicas_first_only_if_not_sloppy_and_r_is_at_most_w() {
     let (effect, read) = patch(false);
     assert_eq!(
         plan(effect.clone(), 2, strict),
@@ -183,7 +183,7 @@ fn patch_requires_pre_read_only_if_strict_and_r_at_most_w() {
 }
 
 #[test]
-fn field_removal_requires_pre_read_from_primary() {
+fn field_removal_must_read_first_unless_replica_coordinates_with_w_1() {
     let (effect, read) = patch(true);
     let fallback = |it: &mut Coordinator| it.role = CoordinatorRole::FallbackFor(NodeId::new(2));
     assert_eq!(

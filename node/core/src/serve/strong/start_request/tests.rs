@@ -47,7 +47,7 @@ fn get(fixture: &mut Fixture) -> u64 {
 }
 
 #[test]
-fn missing_strong_key_context_allows_exactly_one_write() {
+fn context_of_absent_strong_key_allows_exactly_one_write() {
     let mut fixture = with_strong_bucket();
     let read = get(&mut fixture);
     assert_eq!(fixture.expect_get_reply(read).version, Some(0));

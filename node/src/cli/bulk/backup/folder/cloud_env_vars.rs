@@ -1,6 +1,6 @@
 //! Selects the environment variables that configure an object store.
 //!
-//! The `object_store` crate also accepts names without a prefix, such as `TOKEN_FILE` and `ENDPOINT`. Those
+//! The `object_store` crate also accepts names without a prefix, such as `TOKEN` and `ENDPOINT`. Those
 //! usually belong to other programs, and would leak a secret or redirect the backup.
 
 use std::ffi::OsString;

@@ -193,7 +193,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn version_floor_adds_epoch_margin_only_in_other_cluster() {
+    fn restore_adds_safety_margin_to_strong_versions_only_in_other_cluster() {
         let bound = |incarnation, epoch: u64| VersionBound {
             incarnation,
             lead: epoch << 32,

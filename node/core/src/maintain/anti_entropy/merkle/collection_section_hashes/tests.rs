@@ -180,7 +180,7 @@ proptest! {
 
     #[test]
     #[ignore = "second tier"]
-    fn section_hashes_match_records_after_every_step(
+    fn hashes_of_collection_sections_match_records_after_random_writes_and_restarts(
         steps in prop::collection::vec((0_u8..40, 0..ITEMS, any::<u8>()), 0..200),
     ) {
         let mut model = SectionsModel::start(Rows::new(), Rows::new());

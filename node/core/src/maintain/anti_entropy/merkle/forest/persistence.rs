@@ -23,7 +23,7 @@ use quorate_ring::{NodeUuid, Placement};
 
 use super::{
     MerkleForest, bucket_stays_in_trie,
-    persisted_hashes::{BATCH_LEAVES, LeafHashWriteInFlight},
+    persistence_state::{BATCH_LEAVES, LeafHashWriteInFlight},
 };
 use crate::{
     cluster::buckets::Catalogue,

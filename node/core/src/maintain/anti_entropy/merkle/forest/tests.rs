@@ -284,7 +284,7 @@ fn writes_during_scan_are_hashed_once() {
 }
 
 #[test]
-fn audit_detects_lost_corrupt_and_replaced_records() {
+fn rescan_corrects_merkle_hashes_of_lost_corrupt_and_replaced_records() {
     let mut fixture = ForestFixture::new();
     for (n, token) in (1..).zip(tokens()) {
         fixture.put(token, n, false);
@@ -307,7 +307,7 @@ fn audit_detects_lost_corrupt_and_replaced_records() {
 }
 
 #[test]
-fn audit_accepts_hashes_of_dropped_bucket() {
+fn rescan_reports_no_merkle_mismatch_after_bucket_drop() {
     let mut fixture = ForestFixture::new();
     for (n, token) in (1..).zip(tokens()) {
         fixture.put(token, n, false);

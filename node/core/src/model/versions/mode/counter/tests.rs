@@ -453,7 +453,7 @@ fn increment_id_is_evicted_only_if_old_and_acknowledged() {
 }
 
 #[test]
-fn compaction_skips_active_shard_of_owner() {
+fn counter_compaction_skips_shard_that_replica_is_still_incrementing() {
     let world = CounterModel::run(
         "add B 1; add F 2; handoff F A; settle; age; compact; add B 3; commit C",
         1,
@@ -495,7 +495,7 @@ fn ttl_starts_at_first_increment_and_resets_on_delete() {
 }
 
 #[test]
-fn slow_clock_does_not_revive_expired_window() {
+fn slow_clock_does_not_revive_expired_increments() {
     let world = CounterModel::run("ttl 2; add A 1; settle; tick; tick; expire A", 9);
     let (_, replica) = &world.nodes[1];
     assert_eq!(replica.read(1), None);

@@ -190,7 +190,7 @@ fn invalidated_merkle_trees_are_rebuilt_from_records() {
 }
 
 #[test]
-fn stored_hashes_are_ignored_unless_last_process_renewed_seal() {
+fn stored_merkle_hashes_are_ignored_if_last_process_did_not_maintain_them() {
     let mut fixture = Fixture::new(1);
     fixture.put("key", |_| ());
     fixture.advance_ms(2_000);
@@ -209,7 +209,7 @@ fn stored_hashes_are_ignored_unless_last_process_renewed_seal() {
 }
 
 #[test]
-fn quarantine_invalidates_stored_merkle_hashes() {
+fn setting_stale_records_aside_invalidates_stored_merkle_hashes() {
     let mut fixture = Fixture::new(3);
     fixture.put("key", |write| write.w = Some(1));
     fixture.advance_ms(2_000);
@@ -224,7 +224,7 @@ fn quarantine_invalidates_stored_merkle_hashes() {
 }
 
 #[test]
-fn write_after_depth_change_invalidates_stored_hashes() {
+fn write_after_tree_depth_change_invalidates_stored_merkle_hashes() {
     let mut fixture = Fixture::new(1);
     fixture.put("key", |_| ());
     fixture.advance_ms(2_000);
@@ -236,7 +236,7 @@ fn write_after_depth_change_invalidates_stored_hashes() {
 }
 
 #[test]
-fn batch_stores_leaf_hashes_at_newly_adopted_depth() {
+fn handoff_after_tree_depth_change_stores_merkle_hashes_at_new_depth() {
     let mut fixture = Fixture::new(3);
     fixture.advance_ms(3_000);
     fixture.node.shared.cluster.limits.tree_depth_thresholds = [1, 1];

@@ -150,7 +150,7 @@ fn mutually_replacing_retries_do_not_revive_third_value() {
 
 /// Each coordinator assigns its own time to an undated write, so the second attempts rank highest.
 #[test]
-fn undated_mutually_replacing_retries_keep_one_value() {
+fn patches_without_client_time_retried_in_opposite_orders_keep_one_value() {
     let undated = |number, at| {
         let mut request = patch(number, &format!(r#"{{"a":{number}}}"#));
         request.write.sent_ms = Some(NOW_MS);

@@ -174,7 +174,7 @@ fn retry_returns_original_outcome() {
 }
 
 #[test]
-fn rejection_is_stored_if_other_proposer_may_retry() {
+fn failed_condition_is_remembered_only_if_write_may_also_run_on_other_node() {
     for may_run_elsewhere in [false, true] {
         let mut key = StrongKey::default();
         key.new_op(set("v"));
@@ -225,7 +225,7 @@ fn retry_of_evicted_op_returns_unknown_outcome() {
 }
 
 #[test]
-fn op_sent_after_dedup_horizon_is_applied() {
+fn retry_sent_after_newest_forgotten_op_id_is_applied() {
     let forgot = || {
         let mut key = StrongKey::default();
         key.new_op(Update::Increment(1));

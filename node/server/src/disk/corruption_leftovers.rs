@@ -111,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn corruption_evidence_counts_records_files_and_stores() {
+    fn disk_health_warning_counts_corrupt_records_files_and_stores() {
         let temporary = tempfile::tempdir().unwrap();
         let dir = temporary.path();
         fs::write(dir.join("engine.tail-1"), "a power cut is not corruption").unwrap();

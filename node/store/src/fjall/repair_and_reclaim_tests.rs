@@ -282,7 +282,7 @@ fn full_disk_accepts_deletes_grouped_with_rejected_puts() {
 }
 
 #[test]
-fn closing_gap_does_not_hide_second_loss_of_same_range() {
+fn clearing_lost_range_marker_does_not_hide_second_loss_of_same_range() {
     let (dir, mut engine, _) = populated_engine(options());
     let [first, _] = [1, 2].map(|version| {
         let table = write_sstable(&mut engine, &versioned_puts(KEYS..KEYS + 100, version));
