@@ -370,6 +370,45 @@ fn increments_share_retry_entries_instead_of_copying_them() {
 }
 
 #[test]
+fn counter_delta_omits_retry_entries_unless_replica_has_other_entries() {
+    let mut key = RetryFixture::new(Mode::Counter, 0);
+    for turn in 0..60 {
+        key.cluster.world.network.set_cut(1, 4, turn == 59);
+        let increment = key.uuid_v7_write(0, 1);
+        key.resend(&increment).unwrap();
+        key.cluster.wait(10);
+    }
+    for base_missing in [1, 0] {
+        let before = key.cluster.world.delta_counts;
+        key.write_many(1);
+        key.cluster.wait(20);
+        let after = key.cluster.world.delta_counts;
+        assert_eq!(after.delta - before.delta, 4);
+        assert_eq!(after.base_missing - before.base_missing, base_missing);
+        assert!((1..5).all(|node| key.record(node) == key.record(0)));
+    }
+    assert_eq!(key.values(), ["62"]);
+}
+
+#[test]
+fn delta_carries_retried_id_to_replica_that_saw_only_its_context() {
+    let mut key = RetryFixture::new(Mode::Siblings, 0);
+    key.write_many(60);
+    key.cluster.world.network.set_cut(1, 4, true);
+    let id = key.next_op_id(0);
+    key.resend(&key.write(id, 1)).unwrap();
+    let id = key.next_op_id(0);
+    key.send(4, &key.write(id, 2)).unwrap();
+    key.cluster.wait(10);
+    assert_eq!(key.record(4).0.retried_ops().count(), 0);
+    let full_records = key.cluster.world.delta_counts.full_records;
+    key.write_many(1);
+    key.cluster.wait(10);
+    assert_eq!(key.cluster.world.delta_counts.full_records, full_records);
+    assert_eq!(key.record(4).0.retried_ops().count(), 1);
+}
+
+#[test]
 fn counter_with_retry_entry_hashes_as_in_release_0_4() {
     let mut key = RetryFixture::new(Mode::Counter, 0);
     let increment = key.uuid_v7_write(0, 1);

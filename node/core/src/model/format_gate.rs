@@ -63,3 +63,6 @@ pub const ERROR_CAUSES_GATE: FormatGate =
 
 /// Gates record format 3, which lists the writes that were applied as retries.
 pub const RETRIED_OPS_GATE: FormatGate = FormatGate::since_v3("remembering retried writes");
+
+/// Gates the deltas of counters, which omit the entries of retried increments.
+pub const COUNTER_DELTAS_GATE: FormatGate = FormatGate::since_v3("sending the delta of a counter");

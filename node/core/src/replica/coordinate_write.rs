@@ -91,8 +91,7 @@ impl Replica {
         }
         op_ids.push(write.op);
         let counted_at_ms = intent.effect.rules().counts_changes.then_some(write.now_ms);
-        // A delta would lack the operation ids of all but the first value of a restore.
-        let has_one_op = !matches!(intent.effect, WriteEffect::Restore(_));
+        let allows_delta = seen.is_some_and(|before| intent.allows_delta_since(before));
         let (bytes_max, now_ms) = (intent.record_bytes_max(), write.now_ms);
         match self.apply_write_by_mode(location, seen, intent)? {
             ClientWriteOutcome::NewVersion {
@@ -102,10 +101,8 @@ impl Replica {
             } => {
                 // A fallback sends no delta, because the owners are unlikely to have the state that it builds
                 // on.
-                let before = seen.filter(|_| {
-                    !location.is_hint() && !version_set.rules().has_derived_version_vector()
-                });
-                let delta = before.filter(|_| has_one_op).map(|before| {
+                let before = seen.filter(|_| !location.is_hint());
+                let delta = before.filter(|_| allows_delta).map(|before| {
                     let mut delta = version_set.delta_since(before, &op_ids);
                     delta.partial.omit_unchanged_fields(before);
                     delta

@@ -176,9 +176,20 @@ pub(crate) struct ClientWriteJob {
     pub(crate) is_known_absent: bool,
     /// True if the record must list the write as a retry, because its first attempt may be stranded.
     pub(crate) remembers_retry: bool,
+    /// True if all nodes can apply the delta of a counter.
+    pub(crate) allows_counter_delta: bool,
 }
 
 impl ClientWriteJob {
+    /// True if the write may be replicated as a delta of the state `before` it.
+    pub(super) fn allows_delta_since(&self, before: &VersionSet) -> bool {
+        // A delta would lack the operation ids of all but the first value of a restore.
+        !matches!(self.effect, WriteEffect::Restore(_))
+            && before
+                .counter()
+                .is_none_or(|counter| self.allows_counter_delta && !counter.duplicates.is_empty())
+    }
+
     /// Returns the limit `record_bytes` for this write. Only ordinary writes that add data have one.
     pub(super) fn record_bytes_max(&self) -> usize {
         let mut values_max = self.checks.siblings_bytes_max;

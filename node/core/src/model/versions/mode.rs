@@ -159,7 +159,7 @@ impl VersionSet {
         };
         match &mut self.mode {
             ModeState::Siblings | ModeState::Lww { .. } => self.fill_omitted_values(base, local),
-            ModeState::Counter(_) => false,
+            ModeState::Counter(_) => self.fill_omitted_duplicates(base, local),
             ModeState::Document(_) => self.fill_omitted_fields(base, local),
             ModeState::Strong { state, .. } => state.rebuild_from_delta(base, local),
         }

@@ -4,7 +4,7 @@ use quorate_wire::Limit;
 
 use crate::{
     model::{
-        format_gate::RETRIED_OPS_GATE,
+        format_gate::{COUNTER_DELTAS_GATE, RETRIED_OPS_GATE},
         gc_epoch::GcEpoch,
         versions::{
             ClientPutOrDelete, HlcTimestamp, RetryStatus, VersionSet, WriteConstraints,
@@ -88,6 +88,8 @@ impl EventualWrite {
             remembers_retry: self.timing.retry.is_resent()
                 && self.effect.needs_id_to_discard_copies()
                 && RETRIED_OPS_GATE.is_enabled_at_version(cx.cluster.cluster_format_version()),
+            allows_counter_delta: COUNTER_DELTAS_GATE
+                .is_enabled_at_version(cx.cluster.cluster_format_version()),
             write: version,
             effect: self.effect.clone(),
             base,

@@ -38,7 +38,7 @@ use crate::model::versions::{
     causal_context::{Context, short_hash},
     dot::{Actor, Dot, OpId},
     last_op_per_writer::TimestampedOp,
-    version_set::{ModeState, RecentOps, Sibling, VersionSet},
+    version_set::{Delta, ModeState, RecentOps, Sibling, VersionSet},
     version_vector::VersionVector,
 };
 
@@ -165,6 +165,20 @@ impl RecordModeBehavior for Counter {
         self.shards.get(&dot.actor).map(|shard| shard.window_end)
     }
 
+    /// Omits the retry entries if the write has not changed them. Nothing else is omitted.
+    fn delta_since(&self, _: &VersionSet, before: &VersionSet, _: &[OpId]) -> Delta {
+        let mut counter = self.clone();
+        let mut base = VersionVector::new();
+        if before
+            .counter()
+            .is_some_and(|old| old.duplicates == self.duplicates)
+        {
+            base = delta_base(&std::mem::take(&mut counter.duplicates));
+        }
+        let partial = VersionSet::from_counter(counter);
+        Delta { base, partial }
+    }
+
     fn subsumes_state(&self, set: &VersionSet, other: &VersionSet) -> bool {
         !set.clone().merge_counter(other)
     }
@@ -185,6 +199,19 @@ impl RecordModeBehavior for Counter {
     fn vector_may_omit_nodes(&self) -> bool {
         self.base.upto_ms > 0
     }
+}
+
+/// Returns the base of a delta that omits these entries. A counter's version vector does not determine its
+/// entries, so the base holds their hash instead.
+fn delta_base(omitted: &DuplicateIncrements) -> VersionVector {
+    let actor = Actor {
+        uuid: NodeUuid::ANY,
+        epoch: 0,
+    };
+    let n = omitted.bytes_hash().max(1);
+    let mut base = VersionVector::new();
+    base.insert(Dot { actor, n });
+    base
 }
 
 impl VersionSet {
@@ -260,6 +287,18 @@ impl VersionSet {
     /// Creates an empty shard for a new actor, which uses up the actor's first dot.
     pub(super) fn create_empty_shard(&mut self, actor: Actor) {
         self.change_counter(|counter| _ = counter.next_dot(actor));
+    }
+
+    /// Fills in the retry entries that this delta omits. False unless `local` has exactly those entries.
+    pub(super) fn fill_omitted_duplicates(&mut self, base: &VersionVector, local: &Self) -> bool {
+        let Some(local) = local
+            .counter()
+            .filter(|local| delta_base(&local.duplicates) == *base)
+        else {
+            return false;
+        };
+        self.change_counter(|counter| counter.duplicates.clone_from(&local.duplicates));
+        true
     }
 
     pub(super) fn merge_counter(&mut self, other: &Self) -> bool {

@@ -11,7 +11,7 @@
 
 use bytes::Bytes;
 
-use super::{Delta, ModeState, RetriedOps, VersionSet};
+use super::{Delta, ModeState, VersionSet};
 use crate::model::versions::{dot::OpId, version_vector::VersionVector};
 
 impl VersionSet {
@@ -39,16 +39,20 @@ impl VersionSet {
             }
         }
         let mut recent_ops = self.recent_ops.without_ops();
+        // A replica that learned of a retry only from a context lacks its entry. The list is therefore sent
+        // until that replica may have forgotten the id, and whenever a retry is replaced.
+        let retried = &self.recent_ops.retried;
+        let mut needs_retried = retried.has_entry_since(before.dedup_horizon_ms());
         let was_live = before.siblings().map(|(_, sibling)| &sibling.op);
-        for op in was_live.chain(op_ids) {
-            if let Some(entry) = self.recent_ops.find(op.hash()) {
+        for op in was_live.chain(op_ids).map(|op| op.hash()) {
+            if let Some(entry) = self.recent_ops.find(op) {
                 recent_ops.insert(entry);
             }
+            needs_retried |= retried.find(op).is_some();
         }
-        let retried = op_ids
-            .iter()
-            .filter_map(|op| self.recent_ops.retried.find(op.hash()));
-        recent_ops.retried = RetriedOps::within_limits(retried, self.dedup_horizon_ms());
+        if needs_retried {
+            recent_ops.retried.clone_from(retried);
+        }
         let partial = Self {
             siblings,
             vector: self.vector.clone(),

@@ -11,6 +11,7 @@ use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
 use bytes::{BufMut as _, BytesMut};
 use smallvec::SmallVec;
+use xxhash_rust::xxh3::xxh3_64;
 
 use crate::model::versions::{
     codec::{ACTOR_BYTES, Malformed, Reader, put_actor, put_count, put_signed_varint, put_varint},
@@ -58,6 +59,7 @@ struct EncodedEntries {
     bytes: Vec<u8>,
     /// The position of each entry in `bytes`.
     index: Vec<(IncrementIdentity, Range<usize>)>,
+    bytes_hash: u64,
     hash_input: Vec<u8>,
     with_surplus: Vec<DuplicateEntry>,
     oldest_ms: Option<u64>,
@@ -107,8 +109,13 @@ impl DuplicateIncrements {
             }
         }
         entries.bytes = start.read_slice(offset)?.to_vec();
+        entries.bytes_hash = xxh3_64(&entries.bytes);
         let is_sorted = entries.index.is_sorted_by(|a, b| a.0 < b.0);
         is_sorted.then(|| Self(entries.into())).ok_or(Malformed)
+    }
+
+    pub(super) fn bytes_hash(&self) -> u64 {
+        self.0.bytes_hash
     }
 
     /// Returns what [`feed_entry_to_hasher`] yields for all entries.

@@ -48,6 +48,11 @@ impl RetriedOps {
         self.0.iter().flat_map(|segment| segment.iter())
     }
 
+    pub(crate) fn has_entry_since(&self, since_ms: u64) -> bool {
+        let times = self.0.as_deref().and_then(OpIdSegment::time_range_ms);
+        times.is_some_and(|(_, newest_ms)| since_ms <= newest_ms)
+    }
+
     /// Adds an entry as the newest, even if clocks were wrong. `horizon_ms` is the deduplication horizon.
     pub(crate) fn push(&mut self, mut entry: RecentOp, horizon_ms: u64) {
         let later = self.iter().map(|known| known.at_ms.saturating_add(1));
@@ -81,7 +86,7 @@ impl RetriedOps {
     }
 
     /// Makes a list of the newest `entries` that have not expired.
-    pub(crate) fn within_limits(entries: impl Iterator<Item = RecentOp>, horizon_ms: u64) -> Self {
+    fn within_limits(entries: impl Iterator<Item = RecentOp>, horizon_ms: u64) -> Self {
         let mut by_op = BTreeMap::new();
         for entry in entries.filter(|entry| !is_expired(entry.at_ms, horizon_ms)) {
             let known = by_op.entry(entry.op).or_insert(entry);
