@@ -142,6 +142,8 @@ pub(crate) struct ForwardOp {
     next_id: RpcId,
     /// The attempts that may have applied the write, each with its id and its node.
     attempts: Vec<(RpcId, NodeId)>,
+    /// The attempts among them that have ended with an unknown outcome.
+    abandoned_attempts: Vec<RpcId>,
     /// The nodes that have rejected the forwarded write.
     rejected_by: Vec<NodeId>,
     /// The error to return at `retry_at`, unless a new ring provides another coordinator by then.
@@ -173,6 +175,7 @@ impl ForwardOp {
             coordinators,
             next_id: handle.first_rpc_id(),
             attempts: Vec::new(),
+            abandoned_attempts: Vec::new(),
             rejected_by: Vec::new(),
             deferred_response: None,
             retry_at: deadline,
@@ -298,9 +301,7 @@ impl ForwardOp {
             );
             order.retain(|node| is_eligible(node));
         }
-        if self.coordinators.fallbacks == FallbackCoordinatorPolicy::ThisNode
-            && is_eligible(&cx.cluster.me)
-        {
+        if self.is_relayed_by_fallback() && is_eligible(&cx.cluster.me) {
             order.push(cx.cluster.me);
         }
         order
@@ -484,6 +485,7 @@ impl ForwardOp {
         {
             // This owner has given up proposing the write, so ask the next one. If the write has taken
             // effect, that owner recognises it by its operation id.
+            self.abandoned_attempts.push(id);
             self.rejected_by.push(from);
             if has_time && self.try_next_coordinator(cx) {
                 return self.wait_for_next_timeout();
@@ -491,6 +493,13 @@ impl ForwardOp {
             if self.is_for_strong_read() {
                 response = Response::Error(self.unknown_outcome_error(error.clone()));
             }
+        }
+        if self.is_relayed_by_fallback()
+            && has_time
+            && matches!(&response, Response::Error(error)
+                if error.code == ErrorCode::UnknownOutcome && error.limit.is_none())
+        {
+            return self.wait_for_next_timeout();
         }
         if let Response::Written(reply) = &mut response {
             reply.resent |= self.write.resent;
@@ -529,10 +538,22 @@ impl ForwardOp {
         self.wait_for_next_timeout()
     }
 
-    /// Ends the write if every node that may have applied it is unreachable, and no other can be asked.
+    /// True if this node has received the write as a fallback. It then reports no unknown outcome before the
+    /// deadline, because that would stop the sender from trying other coordinators.
+    fn is_relayed_by_fallback(&self) -> bool {
+        self.coordinators.fallbacks == FallbackCoordinatorPolicy::ThisNode
+    }
+
+    /// Ends the write if owners are unreachable, no attempt can still respond, and no other node can be asked.
     pub(crate) fn fail_if_coordinators_lost(&mut self, cx: &mut Cx<'_>) -> Flow {
-        let may_respond = |(_, node): &(RpcId, NodeId)| cx.cluster.can_reach(*node);
+        let is_reachable = |node: &NodeId| cx.cluster.can_reach(*node);
+        let may_respond = |(id, node): &(RpcId, NodeId)| {
+            is_reachable(node) && !self.abandoned_attempts.contains(id)
+        };
         if self.attempts.is_empty()
+            || self.is_relayed_by_fallback()
+            || self.deferred_response.is_some()
+            || self.coordinators.owners.iter().all(is_reachable)
             || self.attempts.iter().any(may_respond)
             || self.choose_coordinator(cx).is_some()
         {
@@ -607,7 +628,7 @@ impl Operation for ForwardOp {
             return OperationFlags::cancellable_by(self.origin);
         }
         OperationFlags {
-            is_forwarded: self.coordinators.fallbacks == FallbackCoordinatorPolicy::ThisNode
+            is_forwarded: self.is_relayed_by_fallback()
                 || (self.coordinators.is_strong && matches!(self.origin, Origin::Peer { .. })),
             ..OperationFlags::default()
         }
