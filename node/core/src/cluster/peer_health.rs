@@ -66,7 +66,18 @@ impl PeerHealth {
             .is_some_and(|at| now < *at + AVOID_FOR)
     }
 
-    /// Returns the peer that has just proposed a state for the strong key with this token.
+    /// Returns how long the peers usually take to store a record or a vote.
+    pub(crate) const fn usual_write_time(&self) -> Duration {
+        self.usual[Work::Write as usize]
+    }
+
+    /// Records that `proposer`, which may be this node, has proposed a state for the key with this token.
+    pub(crate) fn on_proposal(&mut self, proposer: NodeId, token: u64, now: Instant) {
+        self.proposals
+            .insert(token % PROPOSER_SLOTS, (token, proposer, now));
+    }
+
+    /// Returns the node that has just proposed a state for the strong key with this token.
     pub(crate) fn active_proposer(&self, token: u64, now: Instant) -> Option<NodeId> {
         let &(proposed, node, at) = self.proposals.get(&(token % PROPOSER_SLOTS))?;
         (proposed == token && now < at + PROPOSER_ACTIVE_FOR).then_some(node)
@@ -119,14 +130,6 @@ impl PeerHealth {
                 message: RingMessage::StaleEpoch(_),
                 ..
             } => return self.timed.retain(|(_, node), _| *node != from),
-            Message::Strong {
-                request: StrongRequest::Accept { key, .. },
-                ..
-            } => {
-                self.proposals
-                    .insert(key.token % PROPOSER_SLOTS, (key.token, from, now));
-                return;
-            }
             _ => return,
         };
         // A response to a later operation counts too, so that one lost message or contended key is harmless.

@@ -482,6 +482,15 @@ impl<'a> StateView<'a> {
         self.components.directory.quarantine_totals()
     }
 
+    /// True if new requests avoid `node` because it has recently been unresponsive or slow.
+    #[must_use]
+    pub fn is_lagging(self, node: NodeId) -> bool {
+        self.shared
+            .latencies
+            .health
+            .is_lagging(node, self.shared.cluster.now.mono)
+    }
+
     /// How many reads were hedged.
     #[must_use]
     pub fn hedged_read_stats(self) -> HedgeBudget {

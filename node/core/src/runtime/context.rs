@@ -492,7 +492,7 @@ impl Cx<'_> {
             || (node == self.cluster.me && self.cluster.is_draining())
     }
 
-    /// Returns the peer that is proposing writes to a hot strong key right now, unless it is draining.
+    /// Returns the node that is proposing writes to a hot strong key right now, unless it is draining.
     pub(crate) fn active_proposer(&self, key: &RecordKey) -> Option<NodeId> {
         let proposer = self
             .latencies

@@ -46,7 +46,9 @@ const WAIT_FOR_NEXT_RING_TIMEOUT: Duration = Duration::from_millis(500);
 /// A coordinator gets at most `1 / ATTEMPT_TIMEOUT_DIVISOR` of the remaining time before another one is
 /// asked.
 const ATTEMPT_TIMEOUT_DIVISOR: u32 = 5;
-/// The cross-site round trips allowed for a Paxos proposer, enough to lose a round or two.
+/// The least time that a strong read waits for one proposer.
+const READ_PROPOSAL_TIMEOUT_MIN: Duration = Duration::from_millis(80);
+/// The round trips allowed for a Paxos proposer, enough to lose a round or two.
 const PROPOSER_ROUND_TRIPS: u32 = 8;
 /// How many forwarded writes a node remembers to detect duplicates. The duplicate of an older write
 /// counts as new.
@@ -287,6 +289,14 @@ impl ForwardOp {
             order.sort_by_key(|node| *node == cx.cluster.me);
         }
         order.retain(|node| is_eligible(node));
+        // An overdue read asks a proposer that is merely busy again, instead of starting a competing one.
+        if self.is_for_strong_read()
+            && let Some(active) = cx.active_proposer(&self.coordinators.record_key)
+            && order.contains(&active)
+            && self.attempt_count_at_node(active) == 1
+        {
+            return Some(active);
+        }
         // Use fallbacks only after every owner was tried, and only if some owner has not responded.
         let is_unresponsive = |node: &NodeId| !self.rejected_by.contains(node);
         if self.coordinators.fallbacks == FallbackCoordinatorPolicy::Reachable
@@ -368,7 +378,15 @@ impl ForwardOp {
             let owners = self.coordinators.owners.iter().copied();
             let round_trip = cx.cluster.round_trip_to_remote(owners);
             let rounds = (round_trip * PROPOSER_ROUND_TRIPS).min(share * 2);
-            rpc_timeout = (rpc_timeout * 2).min(share).max(least).max(rounds);
+            let write_timeout = (rpc_timeout * 2).min(share).max(least);
+            let timeout = if self.is_for_strong_read() && round_trip.is_zero() {
+                // A read can safely be proposed twice, so it waits only as long as a few rounds take.
+                let usual = cx.latencies.health.usual_write_time();
+                write_timeout.min(READ_PROPOSAL_TIMEOUT_MIN.max(usual * PROPOSER_ROUND_TRIPS))
+            } else {
+                write_timeout
+            };
+            rpc_timeout = timeout.max(rounds);
         }
         if self.attempt_count_at_node(node) > 1 {
             let turns = u32::try_from(self.attempts.len()).unwrap_or(u32::MAX);

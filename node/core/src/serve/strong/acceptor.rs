@@ -43,6 +43,14 @@ pub(crate) fn on_paxos_request(cx: &mut Cx<'_>, from: NodeId, id: RpcId, request
         );
         return send_vote(cx, from, id, AcceptorVote::Rejected(first), &record_key);
     }
+    // A reader also sends `Accept`, when it writes back the state of another node's round.
+    if matches!(job, Job::Accept(..))
+        && cx.cluster.config.voter_data_dir_id(from) == Some(round.actor.uuid)
+    {
+        cx.latencies
+            .health
+            .on_proposal(from, record_key.token, cx.now.mono);
+    }
     cx.submit_replica_job_for(JobRequester::Proposer(from, id), &record_key, job);
 }
 

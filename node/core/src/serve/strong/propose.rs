@@ -268,6 +268,9 @@ impl ProposeOp {
             gc_epoch: self.gc_epoch,
         };
         let me = cx.cluster.me;
+        cx.latencies
+            .health
+            .on_proposal(me, self.record_key.token, cx.now.mono);
         for node in self.quorum.voters().filter(|node| *node != me) {
             self.votes.call(cx, node, accept(delta.unwrap_or(state)));
             self.votes.mark_pending(cx, node, accept(state));

@@ -88,6 +88,8 @@ impl ReadOp {
         missing.sort_by_key(|(node, _)| {
             (
                 !cx.cluster.can_reach(*node),
+                cx.cluster.is_in_remote_site(*node),
+                cx.should_avoid(*node),
                 cx.latencies.expected_latency(*node),
             )
         });
