@@ -36,6 +36,8 @@ const AVOID_DRAINING_FOR: Duration = Duration::from_secs(2);
 const STALL_CONFIRMED_AFTER: Duration = Duration::from_millis(100);
 /// How long the client avoids a node after a stall, because stalls tend to repeat.
 const AVOID_STALLED_FOR: Duration = Duration::from_secs(3);
+/// The extra response time allowed for each whole 256 KiB of a value.
+const TRANSFER_TIME_PER_256_KIB: Duration = Duration::from_millis(25);
 
 /// How often the client reads a connection's round-trip time. Reading it takes the connection's lock.
 const RTT_SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
@@ -110,6 +112,14 @@ struct NodeStats {
     suspected_at: Option<Instant>,
     /// When the node's last stall was confirmed.
     stalled_at: Option<Instant>,
+    /// Until this time, a large value that was sent to the node explains its silence.
+    uploading_until: Option<Instant>,
+}
+
+/// Returns the extra response time that a value of this size explains, or `None` for a small value.
+fn transfer_time(bytes: usize) -> Option<Duration> {
+    let units = u32::try_from(bytes >> 18).ok()?;
+    (units > 0).then(|| TRANSFER_TIME_PER_256_KIB * units)
 }
 
 impl NodeStats {
@@ -135,7 +145,8 @@ impl NodeStats {
     fn is_unresponsive(&self, now: Instant) -> bool {
         let waited = self
             .waiting_since
-            .map(|waiting_since| now.duration_since(waiting_since));
+            .max(self.uploading_until)
+            .map(|waiting_since| now.saturating_duration_since(waiting_since));
         self.in_flight > 0
             && waited.is_some_and(|waited| 2 * self.latency.slow_threshold() < waited)
     }
@@ -290,15 +301,29 @@ impl NodeLink {
         self.lock_stats().draining_until = Some(now + AVOID_DRAINING_FOR);
     }
 
-    /// Records an `unavailable` response. After a recent stall, the node is probably isolated from its peers,
-    /// and its quick rejections would otherwise attract requests.
-    pub(crate) fn record_unavailable(&self, now: Instant) {
+    /// Judges a stalled node by its first response after it was avoided. If that is `unavailable`, the node is
+    /// probably isolated from its peers, and its quick rejections would attract requests.
+    pub(crate) fn end_or_extend_avoidance(&self, is_unavailable: bool, now: Instant) {
         let mut stats = self.lock_stats();
-        if stats
-            .stalled_at
-            .is_some_and(|at| now < at + 2 * AVOID_STALLED_FOR)
-        {
-            stats.stalled_at = Some(now);
+        if let Some(at) = stats.stalled_at.filter(|at| *at + AVOID_STALLED_FOR <= now) {
+            stats.stalled_at = (is_unavailable && now < at + 2 * AVOID_STALLED_FOR).then_some(now);
+        }
+    }
+
+    /// Gives the node time to receive and replicate a large value.
+    pub(crate) fn allow_for_upload(&self, bytes: usize, now: Instant) {
+        if let Some(time) = transfer_time(bytes) {
+            let mut stats = self.lock_stats();
+            // Count from the start of the silence, or further uploads would hide a stall for ever.
+            let since = stats.waiting_since.filter(|_| stats.in_flight > 0);
+            stats.uploading_until = stats.uploading_until.max(Some(since.unwrap_or(now) + time));
+        }
+    }
+
+    /// Forgets a stall that the size of a response explains.
+    pub(crate) fn allow_for_download(&self, bytes: usize, took: Duration, now: Instant) {
+        if transfer_time(bytes).is_some_and(|time| took <= time) {
+            self.lock_stats().stalled_at.take_if(|at| now < *at + took);
         }
     }
 
@@ -393,8 +418,29 @@ mod tests {
         drop(request);
         assert!(is_avoided(3_000) && !is_avoided(3_300));
         assert_eq!(link.slow_threshold(), threshold);
-        link.record_unavailable(start + ms(3_300));
-        assert!(is_avoided(6_000));
+        link.end_or_extend_avoidance(true, start + ms(3_300));
+        link.end_or_extend_avoidance(true, start + ms(5_000));
+        assert!(is_avoided(6_000) && !is_avoided(6_400));
+        link.end_or_extend_avoidance(false, start + ms(6_400));
+        link.end_or_extend_avoidance(true, start + ms(6_500));
+        assert!(!is_avoided(6_600));
+    }
+
+    #[test]
+    fn transfer_of_large_value_is_not_a_stall() {
+        let link = Arc::new(NodeLink::new(None, "a:1".to_owned()));
+        let (start, ms) = (Instant::now(), Duration::from_millis);
+        let is_avoided = |at| link.routing_candidate(true, start + ms(at)).unresponsive;
+        link.record_response_latency(ms(1), start);
+        link.allow_for_upload(4 << 20, start);
+        let put = link.track_in_flight_request(start);
+        assert!(!is_avoided(400) && is_avoided(500));
+        drop(put);
+        let get = link.track_in_flight_request(start + ms(1_000));
+        assert!(is_avoided(1_100) && is_avoided(1_250));
+        link.allow_for_download(4 << 20, ms(300), start + ms(1_300));
+        drop(get);
+        assert!(!is_avoided(1_300));
     }
 
     #[test]

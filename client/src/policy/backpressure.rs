@@ -17,7 +17,7 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use crate::policy::retry::RetryBudget;
+use crate::policy::retry::{HedgeBudget, RetryBudget};
 
 /// A write takes one extra permit per this many bytes of its value. With the default number of permits, a
 /// burst then cannot fill a connection's send buffer and block lock renewals.
@@ -60,6 +60,7 @@ pub(crate) struct AdmissionQueue {
     capacity: usize,
     completed: AtomicU64,
     pub(crate) retry_budget: RetryBudget,
+    pub(crate) hedge_budget: HedgeBudget,
 }
 
 impl AdmissionQueue {
@@ -70,6 +71,7 @@ impl AdmissionQueue {
             capacity,
             completed: AtomicU64::new(0),
             retry_budget: RetryBudget::new(),
+            hedge_budget: HedgeBudget::new(),
         }
     }
 
@@ -78,6 +80,7 @@ impl AdmissionQueue {
     pub(crate) fn record_operation_served(&self) {
         self.completed.fetch_add(1, Ordering::Relaxed);
         self.retry_budget.refill_after_success();
+        self.hedge_budget.refill_after_success();
     }
 
     /// Waits until an operation may start. `bytes` is the size of its value.

@@ -70,27 +70,35 @@ const RETRY_BUDGET_CAPACITY: u64 = 1024;
 /// The cost of a retry, in units of the retry budget. A success earns one unit.
 const RETRY_COST: u64 = 5;
 
-/// A token bucket that limits retries: each retry takes from it, and each successful request refills it.
-#[derive(Debug)]
-pub(crate) struct RetryBudget(AtomicU64);
+/// The size of the hedge budget. It suffices if a node stalls with the default number of requests in flight.
+const HEDGE_BUDGET_CAPACITY: u64 = 256;
+/// Hedges add at most one request in this many.
+const HEDGE_COST: u64 = 20;
 
-impl RetryBudget {
+pub(crate) type RetryBudget = TokenBucket<RETRY_BUDGET_CAPACITY, RETRY_COST>;
+pub(crate) type HedgeBudget = TokenBucket<HEDGE_BUDGET_CAPACITY, HEDGE_COST>;
+
+/// Allows `CAPACITY` extra attempts at once, and then one for every `COST` successful requests.
+#[derive(Debug)]
+pub(crate) struct TokenBucket<const CAPACITY: u64, const COST: u64>(AtomicU64);
+
+impl<const CAPACITY: u64, const COST: u64> TokenBucket<CAPACITY, COST> {
     pub(crate) const fn new() -> Self {
-        Self(AtomicU64::new(RETRY_BUDGET_CAPACITY * RETRY_COST))
+        Self(AtomicU64::new(CAPACITY * COST))
     }
 
-    /// Adds a fraction of a retry to the budget, after a successful request.
+    /// Adds a fraction of an attempt to the budget, after a successful request.
     pub(crate) fn refill_after_success(&self) {
         // Check and add are not atomic, so concurrent calls may slightly overfill the budget. That is
         // harmless.
-        if self.0.load(Ordering::Relaxed) < RETRY_BUDGET_CAPACITY * RETRY_COST {
+        if self.0.load(Ordering::Relaxed) < CAPACITY * COST {
             self.0.fetch_add(1, Ordering::Relaxed);
         }
     }
 
-    /// Spends one retry; returns false if the budget is empty.
+    /// Spends one attempt; returns false if the budget is empty.
     pub(crate) fn try_spend(&self) -> bool {
-        let spend = |left: u64| left.checked_sub(RETRY_COST);
+        let spend = |left: u64| left.checked_sub(COST);
         self.0
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, spend)
             .is_ok()
@@ -140,6 +148,17 @@ mod tests {
         }
         assert!(budget.try_spend());
         assert!(!budget.try_spend());
+    }
+
+    #[test]
+    fn hedge_budget_allows_five_percent_after_its_burst() {
+        let budget = HedgeBudget::new();
+        while budget.try_spend() {}
+        let hedges = (0..1_000).filter(|_| {
+            budget.refill_after_success();
+            budget.try_spend()
+        });
+        assert_eq!(hedges.count(), 50);
     }
 
     #[test]

@@ -316,6 +316,14 @@ impl RetryState<'_> {
         Instant::now() < self.deadline && self.queue.retry_budget.try_spend()
     }
 
+    fn try_spend_hedge(&self) -> bool {
+        // For a long poll, this is a failover, which all polls of a stalled node need at once.
+        if is_long_poll(self.request) {
+            return self.try_spend_retry();
+        }
+        Instant::now() < self.deadline && self.queue.hedge_budget.try_spend()
+    }
+
     /// Waits for `delay` and the backoff; returns false if no time is left.
     async fn back_off(&mut self, delay: Duration) -> bool {
         let seed = self.pool.next_rng_seed();
@@ -426,6 +434,11 @@ impl RetryState<'_> {
                 return AttemptResult::InvalidRequest(error.to_string());
             }
         };
+        if let Request::Put(write) = &*self.request
+            && let Some(value) = &write.value
+        {
+            link.allow_for_upload(value.len(), started);
+        }
         let attempt = PendingAttempt {
             pending,
             link: link.clone(),
@@ -492,9 +505,9 @@ impl RetryState<'_> {
         let outcome = self
             .wait_for_response_until(attempt, stalled_at.min(self.deadline))
             .await;
-        // If no other node or no retry budget is left, keep waiting for the slow attempt until the deadline.
+        // If no other node or no budget is left, keep waiting for the slow attempt until the deadline.
         if matches!(outcome, AttemptResult::Slow)
-            && !(self.choose_next_node().is_some() && self.try_spend_retry())
+            && !(self.choose_next_node().is_some() && self.try_spend_hedge())
             && let Some(slow) = self.slow_attempt.take()
         {
             return self.wait_for_response_until(slow, self.deadline).await;
@@ -535,6 +548,7 @@ impl RetryState<'_> {
         let now = Instant::now();
         if attempt.in_flight.is_some() {
             let took = now - attempt.started;
+            attempt.link.allow_for_download(frame.body.len(), took, now);
             attempt.link.record_response_latency(took, now);
         }
         match Response::decode(frame.kind, &frame.body) {
@@ -546,9 +560,10 @@ impl RetryState<'_> {
                         .clock
                         .record_node_time(time_ms, attempt.started, now);
                 }
-                if matches!(&response, Response::Error(error) if error.code == ErrorCode::Unavailable)
-                {
-                    attempt.link.record_unavailable(now);
+                if attempt.in_flight.is_some() {
+                    let is_unavailable = matches!(&response, Response::Error(error)
+                        if error.code == ErrorCode::Unavailable);
+                    attempt.link.end_or_extend_avoidance(is_unavailable, now);
                 }
                 if let Response::Got(got) = &response
                     && let Some(count) = got.replicas
