@@ -7,8 +7,10 @@ use quorate_core::effect::observability_event::{Event, PaxosStep};
 use quorate_ring::{Placement, Token};
 use quorate_sim::{
     Options,
+    options::{SiteOptions, sites::PLACEMENT},
     oracle::latency::{DETECTION_TIME, check_duration},
     test_cluster::TestCluster,
+    world::net::Network,
 };
 use quorate_wire::{
     BucketChange, BucketOptions, ErrorCode, GetRequest, Mode, Request, Response, WriteRequest,
@@ -23,21 +25,34 @@ const BAD: usize = 2;
 struct Load {
     cluster: TestCluster,
     sent: u64,
+    /// The value of the next write. Later writes have empty values.
+    next_value: Bytes,
     /// The serial number, whether it is a write, and the start of each pending request.
     pending: Vec<(u64, bool, u64)>,
     finished: Vec<(bool, Range<u64>)>,
 }
 
+fn options(seed: u64, nodes: usize) -> Options {
+    let mut options = Options::fault_free(seed);
+    options.nodes = nodes;
+    // A slow disk then takes more than 120 ms for a sync.
+    options.disk.sync_min = 3 * MS;
+    options.disk.group_commit_max = 256;
+    options
+}
+
 impl Load {
     fn new(nodes: usize, mode: Mode) -> Self {
-        let mut options = Options::fault_free(900);
-        options.nodes = nodes;
-        // A slow disk then takes more than 120 ms for a sync.
-        options.disk.sync_min = 3 * MS;
-        options.disk.group_commit_max = 256;
+        Self::with_options(options(900, nodes), mode)
+    }
+
+    fn with_options(options: Options, mode: Mode) -> Self {
+        let placement = (options.sites.delay > 0).then(|| PLACEMENT.to_owned());
         let mut cluster = TestCluster::with_options(options);
         let options = BucketOptions {
             mode: Some(mode),
+            placement,
+            value_bytes_max: Some(4 << 20),
             ..BucketOptions::default()
         };
         let create = cluster.start_bucket(0, BucketChange::Create(options).for_bucket(BUCKET));
@@ -46,6 +61,7 @@ impl Load {
         Self {
             cluster,
             sent: 0,
+            next_value: Bytes::new(),
             pending: Vec::new(),
             finished: Vec::new(),
         }
@@ -58,7 +74,7 @@ impl Load {
             Request::Put(WriteRequest {
                 bucket,
                 key,
-                value: Some(Bytes::new()),
+                value: Some(std::mem::take(&mut self.next_value)),
                 op_id: Bytes::copy_from_slice(&u128::from(self.sent).to_be_bytes()),
                 timeout_ms: TIMEOUT_MS,
                 ..WriteRequest::default()
@@ -125,6 +141,33 @@ impl Load {
             .collect()
     }
 
+    /// True if some node avoids another, or itself.
+    fn has_lagging_node(&self) -> bool {
+        let processes = &self.cluster.world.processes;
+        let mut machines = processes
+            .iter()
+            .filter_map(|process| process.machine.as_ref());
+        machines.any(|machine| {
+            processes
+                .iter()
+                .any(|peer| machine.view().is_lagging(peer.id))
+        })
+    }
+
+    /// True if some node has started a Paxos round since the events were cleared.
+    fn has_new_paxos_round(&self) -> bool {
+        let is_new_round = |event: &Event| {
+            matches!(
+                event,
+                Event::Paxos {
+                    step: PaxosStep::Prepared
+                }
+            )
+        };
+        (0..self.cluster.world.processes.len())
+            .any(|node| self.cluster.has_reported(node, is_new_round))
+    }
+
     /// Returns the owners of key 0, followed by the other nodes.
     fn nodes_by_preference(&self) -> Vec<usize> {
         let ring = &self.cluster.config().ring;
@@ -143,19 +186,25 @@ impl Load {
 
 fn check_latency(detection_time: u64, fault: impl Fn(&mut Load)) {
     let mut failures = Vec::new();
-    for nodes in [3, 5] {
-        for mode in [Mode::Siblings, Mode::Strong] {
-            let mut load = Load::new(nodes, mode);
+    for (seed, nodes) in (0..10).zip((3..=7).cycle()) {
+        let eventual = if seed % 2 == 0 {
+            Mode::Siblings
+        } else {
+            Mode::Lww
+        };
+        for mode in [eventual, Mode::Strong] {
+            let mut load = Load::with_options(options(seed, nodes), mode);
             // The bad node becomes the last proposer of some keys, and other keys stay unwritten.
             load.run(3, 1_200);
-            load.run(2, 50);
+            // The fault begins at different times between two heartbeats.
+            load.run(2, 50 + seed * 374 % 1_000);
             let began = load.cluster.world.now;
             fault(&mut load);
             let slow = load.violations(&(began..began + detection_time));
             failures.extend(
                 slow.iter()
-                    .take(8)
-                    .map(|it| format!("{nodes} nodes, {mode:?}: {it}")),
+                    .take(3)
+                    .map(|it| format!("seed {seed}, {nodes} nodes, {mode:?}: {it}")),
             );
         }
     }
@@ -287,19 +336,133 @@ fn hot_strong_key_keeps_its_proposer_when_one_node_avoids_it() {
             load.send(other, 0, true);
             load.tick();
         }
-        let is_new_round = |event: &Event| {
-            matches!(
-                event,
-                Event::Paxos {
-                    step: PaxosStep::Prepared
-                }
-            )
-        };
         assert!(
-            !nodes
-                .iter()
-                .any(|node| load.cluster.has_reported(*node, is_new_round)),
+            load.has_lagging_node() && !load.has_new_paxos_round(),
             "{position}"
         );
+    }
+}
+
+#[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
+fn hot_strong_key_keeps_its_proposer_that_finds_its_own_disk_slow() {
+    let mut load = Load::new(5, Mode::Strong);
+    let nodes = load.nodes_by_preference();
+    for turn in 0..600 {
+        load.cluster.world.processes[nodes[0]]
+            .disk
+            .set_slow((50..100).contains(&turn));
+        if turn == 300 {
+            load.cluster.world.events = Some(Vec::new());
+        }
+        load.send(nodes[0], 0, true);
+        load.send(nodes[4], 0, true);
+        load.tick();
+    }
+    assert!(load.has_lagging_node() && !load.has_new_paxos_round());
+}
+
+#[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
+fn strong_read_that_needs_a_proposal_bypasses_paused_proposer() {
+    for position in [1, 4] {
+        let mut load = Load::new(5, Mode::Strong);
+        let nodes = load.nodes_by_preference();
+        load.run(5, 400);
+        // A read of an expired value must have its tombstone proposed.
+        let put = Request::Put(WriteRequest {
+            bucket: BUCKET.to_owned(),
+            key: "0".into(),
+            value: Some(Bytes::new()),
+            op_id: Bytes::from_static(&[1; 16]),
+            ttl_ms: Some(100),
+            ..WriteRequest::default()
+        });
+        let response = load.cluster.request(nodes[0], put, TIMEOUT_MS);
+        assert!(matches!(response, Some(Response::Written(_))));
+        while !load.pending.is_empty() {
+            load.tick();
+        }
+        load.cluster.wait(120);
+        load.cluster.world.pause(nodes[0]);
+        let began = load.cluster.world.now;
+        load.send(nodes[position], 0, false);
+        assert_eq!(load.violations(&(began..began + DETECTION_TIME)), [""; 0]);
+    }
+}
+
+#[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
+fn recovered_node_is_used_again() {
+    let mut load = Load::new(5, Mode::Siblings);
+    load.cluster.world.pause(BAD);
+    load.run(2, 500);
+    load.cluster.world.resume(BAD);
+    load.run(2, 2_000);
+    assert!(load.has_lagging_node());
+    load.run(2, 1_500);
+    assert!(!load.has_lagging_node());
+}
+
+#[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
+fn large_value_is_not_mistaken_for_bad_node() {
+    for mode in [Mode::Siblings, Mode::Strong] {
+        let mut options = options(900, 5);
+        options.net.bandwidth = 60_000_000;
+        let mut load = Load::with_options(options, mode);
+        for node in 0..5 {
+            for is_write in [true, false] {
+                load.run(5, 500);
+                if is_write {
+                    load.next_value = vec![1; 4 << 20].into();
+                }
+                load.send(node, 1_000 + node as u64, is_write);
+                load.run(5, 1_000);
+                assert!(!load.has_lagging_node(), "{mode:?} {node} {is_write}");
+            }
+        }
+    }
+}
+
+#[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
+fn distant_site_is_not_mistaken_for_bad_node() {
+    for mode in [Mode::Siblings, Mode::Strong] {
+        let mut options = options(900, 7);
+        options.sites = SiteOptions {
+            delay: 75 * MS,
+            ..SiteOptions::of(&[4, 3], "eu=3,us=2", "eu=3")
+        };
+        let mut load = Load::with_options(options, mode);
+        load.run(7, 2_500);
+        assert!(!load.has_lagging_node(), "{mode:?}");
+    }
+}
+
+#[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
+fn no_node_is_avoided_and_few_reads_are_hedged_when_all_are_slow() {
+    for mode in [Mode::Siblings, Mode::Strong] {
+        let mut load = Load::new(3, mode);
+        load.run(1, 1_000);
+        let mut slow = options(900, 3).net;
+        slow.delay_min = 40 * MS;
+        slow.delay_mean = 5 * MS;
+        load.cluster.world.network = Network::new(3, slow, 1);
+        let mut count_messages = |reads| {
+            let before = load.cluster.world.network.counts.sent;
+            for key in 0..5_000 {
+                if key < reads {
+                    load.send(0, key, false);
+                }
+                load.tick();
+                assert!(!load.has_lagging_node(), "{mode:?}");
+            }
+            load.cluster.world.network.counts.sent - before
+        };
+        // A read needs one request and one response.
+        let messages = count_messages(5_000) - count_messages(0);
+        assert!(messages <= 10_500, "{mode:?}: {messages}");
     }
 }
