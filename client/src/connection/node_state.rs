@@ -301,8 +301,8 @@ impl NodeLink {
         self.lock_stats().draining_until = Some(now + AVOID_DRAINING_FOR);
     }
 
-    /// Judges a stalled node by its first response after it was avoided. If that is `unavailable`, the node is
-    /// probably isolated from its peers, and its quick rejections would attract requests.
+    /// Judges a stalled node by its first response after it was avoided. If that is `unavailable`, the node
+    /// is probably isolated from its peers, and its quick rejections would attract requests.
     pub(crate) fn end_or_extend_avoidance(&self, is_unavailable: bool, now: Instant) {
         let mut stats = self.lock_stats();
         if let Some(at) = stats.stalled_at.filter(|at| *at + AVOID_STALLED_FOR <= now) {

@@ -66,9 +66,9 @@ impl PeerHealth {
             .is_some_and(|at| now < *at + AVOID_FOR)
     }
 
-    /// Returns how long the peers usually take to store a record or a vote.
-    pub(crate) const fn usual_write_time(&self) -> Duration {
-        self.usual[Work::Write as usize]
+    /// Returns how long the peers usually take to read or store a record, whichever is longer.
+    pub(crate) fn usual_response_time(&self) -> Duration {
+        self.usual[Work::Write as usize].max(self.usual[Work::Read as usize])
     }
 
     /// Records that `proposer`, which may be this node, has proposed a state for the key with this token.

@@ -381,7 +381,7 @@ impl ForwardOp {
             let write_timeout = (rpc_timeout * 2).min(share).max(least);
             let timeout = if self.is_for_strong_read() && round_trip.is_zero() {
                 // A read can safely be proposed twice, so it waits only as long as a few rounds take.
-                let usual = cx.latencies.health.usual_write_time();
+                let usual = cx.latencies.health.usual_response_time();
                 write_timeout.min(READ_PROPOSAL_TIMEOUT_MIN.max(usual * PROPOSER_ROUND_TRIPS))
             } else {
                 write_timeout
@@ -562,7 +562,7 @@ impl ForwardOp {
         self.coordinators.fallbacks == FallbackCoordinatorPolicy::ThisNode
     }
 
-    /// Ends the write if owners are unreachable, no attempt can still respond, and no other node can be asked.
+    /// Ends the write if owners are unreachable, no attempt can respond, and no other node can be asked.
     pub(crate) fn fail_if_coordinators_lost(&mut self, cx: &mut Cx<'_>) -> Flow {
         let is_reachable = |node: &NodeId| cx.cluster.can_reach(*node);
         let may_respond = |(id, node): &(RpcId, NodeId)| {

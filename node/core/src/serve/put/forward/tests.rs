@@ -172,6 +172,23 @@ fn strong_write_abandoned_by_proposer_retries_at_another_owner() {
 }
 
 #[test]
+fn abandoned_strong_write_ends_once_no_owner_can_take_it() {
+    let mut fixture = with_strong(3);
+    let key = strong_key(&fixture, |_| true);
+    let put = fixture.put(&key, |write| "strong".clone_into(&mut write.bucket));
+    let first = take_forwards(&mut fixture).remove(0);
+    reject(&mut fixture, &first, ErrorCode::UnknownOutcome);
+    let second = take_forwards(&mut fixture).remove(0);
+    for peer in (2..=5).map(node_id) {
+        if peer != first.to && peer != second.to {
+            fixture.stop_peer(peer);
+        }
+    }
+    reject(&mut fixture, &second, ErrorCode::Unavailable);
+    assert_eq!(fixture.error_code(put), "unknown_outcome");
+}
+
+#[test]
 fn forward_rejected_by_all_replicas_is_not_applied() {
     let (mut fixture, put, first) = start_forwarded_put();
     let mut next = first;
