@@ -23,14 +23,14 @@ WAIT_MAX = 60
 class DevCluster:
     """A cluster in a directory."""
 
-    def __init__(self, directory: Path, nodes: int) -> None:
+    def __init__(self, directory: Path, nodes: int, zones: int = 1) -> None:
         self.directory = directory
         for attempt in range(5):
             # Other processes may use these ports, so try several.
             self.directory, port = directory / str(attempt), random.randrange(10_000, 30_000)
             start = f"--nodes {nodes} --base-port {port} --base-http {port + 10} --base-redis {port + 20}"
             try:
-                self.dev(f"{start} --detach")
+                self.dev(f"{start} --zones {zones} --detach")
                 break
             except subprocess.CalledProcessError:
                 if attempt == 4:
