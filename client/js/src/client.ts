@@ -36,6 +36,7 @@ export class Client {
   readonly #sender: Sender;
   /** Acquisitions and releases in progress. */
   readonly #lockTasks = new Set<Promise<unknown>>();
+  readonly #bucketsCheckedForSorting = new Set<string>();
 
   /** Takes the HTTP addresses of some nodes. It connects at the first call. */
   constructor(nodes: string | readonly string[], ...last: [options: T.ClientOptions]) {
@@ -62,14 +63,21 @@ export class Client {
     return wire.parseGot(await this.#read(calls.target(bucket, key), options));
   }
 
-  /** Writes a value. In a bucket with siblings, it replaces only the values that `context` covers. */
+  /**
+   * Writes a value. In a bucket with siblings, it replaces only the values that `context` covers.
+   * A plain object is stored as JSON, by default with the content type `application/json`.
+   */
   async put(
     bucket: string,
     key: T.Bytes,
-    value: T.Bytes,
+    value: T.Bytes | object,
     ...last: OptionsArg<T.PutOptions>
   ): Promise<T.Written> {
     const options = check.options(last, check.PUT);
+    if (isPlain(value)) {
+      value = encode(value);
+      options.contentType ??= "application/json";
+    }
     return this.#write(calls.put(calls.target(bucket, key), value, options), options);
   }
 
@@ -87,13 +95,32 @@ export class Client {
     return this.#write(calls.patch(calls.target(bucket, key), fields, options), options);
   }
 
-  /** Deletes the values that `context` covers. Without a context or condition, it reads the key first. */
+  /**
+   * Deletes the values that `context` covers. Without a context or condition, it reads the key first.
+   * It never deletes a whole collection. To do that, delete each of its `items` by its `sort`.
+   */
   async delete(bucket: string, key: T.Bytes, ...last: OptionsArg<T.DeleteOptions>): Promise<T.Written> {
     const options = check.options(last, check.DELETE);
     const target = calls.target(bucket, key);
     if (!calls.needsRead(options)) return this.#write(calls.remove(target, options), options);
     const sendOptions = { ...options, began: now() };
-    return this.#write(calls.removeSeen(target, options, await this.#read(target, sendOptions)), sendOptions);
+    const seen = await this.#read(target, sendOptions);
+    const written = await this.#write(calls.removeSeen(target, options, seen), sendOptions);
+    const mayMeanCollection = options.sort === undefined && wire.parseGot(seen).values.length === 0;
+    if (mayMeanCollection) await this.#warnIfSorted(bucket, sendOptions);
+    return written;
+  }
+
+  /** Checks each bucket only once, so that deletes of missing keys stay cheap. */
+  async #warnIfSorted(bucket: string, sendOptions: SendOptions): Promise<void> {
+    if (this.#bucketsCheckedForSorting.has(bucket)) return;
+    this.#bucketsCheckedForSorting.add(bucket);
+    const call: Call = { method: "GET", path: pathOf("/v1/buckets", bucket), expect: "name" };
+    // The delete has succeeded, so it must not report an error.
+    const response = await this.#sender.send<{ sorted?: boolean }>(call, sendOptions).catch(() => undefined);
+    if (!response?.json.sorted) return;
+    const problem = `a delete without sort leaves the items of a collection in bucket "${bucket}"`;
+    console.warn(`quorate-client: ${problem}; list them with items, and delete each one`);
   }
 
   /** Reads any number of keys. Returns each key's `get` result or error, in input order. */
@@ -172,6 +199,9 @@ export class Client {
    * is `{}`. `null` is a value; `delete` removes a field. A number keeps its text while it has the same value
    * at the same place. Concurrent edits of other fields survive. In a strong bucket, the edit is atomic:
    * `change` is called again if another writer was faster.
+   *
+   * After `UnknownOutcomeError`, a second edit could apply the change twice. To make it safe to repeat in a
+   * strong bucket, let `change` record an id in the document, and do nothing if that id is already there.
    */
   async edit<Shape extends object = JsonObject>(
     bucket: string,

@@ -120,6 +120,22 @@ describe("healthy cluster", { timeout: 900_000 }, () => {
     assert.equal(documentOf(await db.get("documents", "bad")), undefined);
   });
 
+  it("put stores a plain object as JSON", async () => {
+    await db.put("strong", "object", { a: 1, b: null });
+    const { values, siblings } = await db.get("strong", "object");
+    assert.deepEqual([String(values), siblings[0]?.contentType], ['{"a":1,"b":null}', "application/json"]);
+  });
+
+  it("delete of a collection's key warns that its items remain", async (test) => {
+    const { mock } = test.mock.method(console, "warn", () => {});
+    await db.add("sorted", "remains", "member");
+    await db.delete("strong", "remains");
+    await db.delete("sorted", "remains", { sort: "" });
+    assert.equal(mock.callCount(), 0);
+    await db.delete("sorted", "remains");
+    assert.match(String(mock.calls[0]?.arguments), /leaves the items/);
+  });
+
   it("binary keys and values round-trip", async () => {
     const every = Buffer.from(Array.from({ length: 256 }, (_, byte) => byte));
     const keys = [every, ".", "..", "a/../b", "./a", "a/.", "...", "%2e", "a\\..\\b", "/", "?#+ &", "grüße"];
@@ -133,7 +149,7 @@ describe("healthy cluster", { timeout: 900_000 }, () => {
     const listed = (await db.keys("bytes").toArray()).map(({ key }) => key).sort(Buffer.compare);
     assert.deepEqual(listed, keys.map((key) => Buffer.from(key)).sort(Buffer.compare));
     for (const key of ["", "\ud800"]) await assert.rejects(db.put("bytes", key, "v"), InvalidError);
-    await assert.rejects(db.put("bytes", "k", {} as string), InvalidError);
+    await assert.rejects(db.put("bytes", "k", new Map()), InvalidError);
     await assert.rejects(db.put("bytes", "k", Buffer.alloc(5 << 20)), InvalidError);
   });
 

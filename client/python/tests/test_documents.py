@@ -88,3 +88,11 @@ def test_patch_rejects_non_json_values_with_their_path(db: Client, key: str) -> 
     db.put("strong", key, "[]")
     with pytest.raises(InvalidArgument, match="JSON object"):
         db.edit("strong", key, dict.clear)
+
+
+@pytest.mark.parametrize("bucket", ["documents", "strong"])
+def test_put_stores_dict_as_json(db: Client, key: str, bucket: str) -> None:
+    document = {"pi": Decimal(PI), "none": None}
+    db.put(bucket, key, document)
+    got = db.get(bucket, key)
+    assert (got.document, got.siblings[0].content_type) == (document, "application/json")

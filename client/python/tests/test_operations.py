@@ -273,3 +273,13 @@ def test_batches_stay_below_nginx_body_limit(db: Client, key: str, monkeypatch: 
     assert [isinstance(got, Got) and got.value for got in db.get_many("default", list(values))] == [
         *values.values()
     ]
+
+
+@pytest.mark.filterwarnings("error::UserWarning")
+def test_delete_of_collection_key_warns_that_items_remain(db: Client, key: str) -> None:
+    db.add("sorted", key, "member")
+    db.delete("default", key)
+    db.delete("sorted", key, sort="")
+    with pytest.warns(UserWarning, match="leaves the items"):
+        db.delete("sorted", key)
+    assert [item.sort for item in db.items("sorted", key)] == ["member"]

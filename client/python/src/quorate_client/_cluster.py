@@ -116,6 +116,7 @@ class Cluster:
         """The error message for all further calls, once the seed addresses are found to span sites."""
         self.discovered_at = -math.inf
         self.has_time = False
+        self.buckets_checked_for_sorting: set[str] = set()
         self.pools = ProcessLocal(lambda: ConnectionPool(config.tls, config.max_connections))
         # When a node dies, all requests in flight need a retry token at the same time.
         self.budget = RetryBudget(max(100, 2 * config.max_connections))

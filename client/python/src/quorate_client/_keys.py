@@ -2,6 +2,7 @@
 
 import inspect
 import time
+import warnings
 from collections.abc import Callable, Mapping
 from typing import Any, Literal, TypedDict, Unpack
 
@@ -86,7 +87,7 @@ def put(
     cluster: Cluster,
     bucket: str,
     key: Data,
-    value: Data,
+    value: Data | Mapping[str, Any],
     *,
     context: str | Omitted | None = ...,
     if_match: Got | Omitted = ...,
@@ -103,7 +104,11 @@ def put(
     only in strong buckets. A `ttl` of 0 means no expiry. `again` takes the `op_id` of an `UnknownOutcome`.
 
     In mode strong, `context` is a condition, and None requires a missing key. In lww, it protects nothing.
+
+    A dict is stored as JSON, by default with the content type `application/json`.
     """
+    if isinstance(value, Mapping):
+        value, content_type = encode(value), content_type or _JSON
     timer = cluster.timer(options.pop("timeout", None))
     request = write_request(
         "PUT",
@@ -163,6 +168,8 @@ def delete(
 
     A `context` of None, which results may contain, covers no value. With siblings, it deletes nothing. A
     strong key that has a value raises `Conflict`. In mode lww, the value is deleted whatever the context.
+
+    It never deletes a whole collection. To do that, delete each of its `items` by its `sort`.
     """
     timer = cluster.timer(options.pop("timeout", None))
     request = write_request(
@@ -175,13 +182,33 @@ def delete(
         again=again,
         **options,
     )
+    may_mean_collection = False
     if must_read(request):
         try:
             got = yield from _read(cluster, read_before(request, r), timer)
         except QuorateError as error:
             raise request.final_error(error) from error.__cause__
         limit_delete(request, got)
-    return (yield from send(cluster, request, timer))
+        may_mean_collection = not got and "sort" not in options
+    written = yield from send(cluster, request, timer)
+    if may_mean_collection:
+        yield from _warn_if_sorted(cluster, bucket, timer)
+    return written
+
+
+def _warn_if_sorted(cluster: Cluster, bucket: str, timer: Timer) -> Steps[None]:
+    """Checks each bucket only once, so that deletes of missing keys stay cheap."""
+    if bucket in cluster.buckets_checked_for_sorting:
+        return
+    cluster.buckets_checked_for_sorting.add(bucket)
+    request = Request("GET", f"/v1/buckets/{bucket}")
+    try:
+        is_sorted = yield from call(cluster, request, lambda json, _: json.get("sorted"), timer)
+    except QuorateError:
+        return  # The delete has succeeded, so it must not report an error.
+    if is_sorted:
+        problem = f"a delete without `sort` leaves the items of a collection in bucket {bucket!r}"
+        warnings.warn(f"{problem}; list them with `items`, and delete each one", stacklevel=1)
 
 
 def update(
@@ -247,6 +274,9 @@ def edit(
     A missing document is an empty dict. None is a value; `del` removes a field. A number keeps its text
     unless `change` replaces it. Concurrent edits of other fields survive. In a strong bucket, the edit is
     atomic: `change` is called again if the key changes in between.
+
+    After `UnknownOutcome`, a second edit could apply the change twice. To make it safe to repeat in a strong
+    bucket, let `change` record an id in the document, and do nothing if that id is already there.
     """
 
     def write(got: Got) -> Steps[Written]:
