@@ -9,12 +9,12 @@ use std::collections::BTreeMap;
 
 use quorate_client::{Bucket, Client, Profile, Result};
 
-/// A cart is a document with a field for each item, so concurrent changes merge automatically.
-type Cart = BTreeMap<String, bool>;
+/// A cart is a document that maps each item to its quantity, so concurrent changes merge automatically.
+type Cart = BTreeMap<String, u32>;
 
 async fn add(carts: Bucket, user: String, item: String) -> Result<()> {
     carts
-        .patch_json(user, &Cart::from([(item, true)]))?
+        .patch_json(user, &Cart::from([(item, 1)]))?
         .send()
         .await?;
     Ok(())

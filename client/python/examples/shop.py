@@ -3,8 +3,9 @@
     python client/python/examples/shop.py "$(cat quorate-dev/http.token)" http://127.0.0.1:8400
 
 For https:// addresses, set SHOP_CA to the path of the cluster's ca.pem.
-Profiles, carts, orders, likes and sessions keep working on both sides of a network partition. They merge
-automatically afterwards. The worker and the nightly report need a majority of the nodes.
+Profiles, carts, likes and sessions keep working on both sides of a network partition, and merge afterwards.
+Logging in and listing orders are queries, which need `quorum` replicas. The worker and the nightly report
+need a majority. This shop has unlimited stock; checkout.py shows how to keep stock exact.
 """
 
 import json
@@ -18,7 +19,6 @@ from datetime import UTC, datetime
 from quorate_client import Client
 
 SESSION_SECONDS = 30 * 60
-JSON = "application/json"
 
 
 def install(db: Client) -> None:
@@ -26,7 +26,7 @@ def install(db: Client) -> None:
     db.put_bucket("users", mode="document")
     db.put_index("users", "by-email", "/email")
     db.put_bucket("sessions", ttl=SESSION_SECONDS)
-    db.put_bucket("carts", mode="counter", sorted=True)  # user, product: quantity
+    db.put_bucket("carts", mode="document")  # user: {product: quantity}
     db.put_bucket("orders", sorted=True, feed=24 * 3600)  # user, time: the products
     db.put_bucket("likes", mode="counter")
     db.put_bucket("sales", mode="lww", sorted=True)  # day, order: the products
@@ -72,27 +72,25 @@ class Shop:
     def profile(self, session: str) -> dict[str, str]:
         return self.db.get("users", self.user(session), r=self.quorum).document or {}
 
-    def add_to_cart(self, session: str, product: str, quantity: int = 1) -> None:
-        self.db.increment("carts", self.user(session), quantity, sort=product, w=self.quorum)
+    def set_quantity(self, session: str, product: str, quantity: int) -> None:
+        """Puts a product into the cart, or removes it if the quantity is 0."""
+        self.db.patch("carts", self.user(session), {product: quantity or None}, w=self.quorum)
 
     def cart(self, session: str) -> dict[str, int]:
-        lines = self.db.items("carts", self.user(session), r=self.quorum)
-        return {line.sort: int(line.value or 0) for line in lines}
+        return self.db.get("carts", self.user(session), r=self.quorum).document or {}
 
     def check_out(self, session: str) -> str:
         """Turns the cart into an order, and returns the order's number."""
         user = self.user(session)
-        lines = list(self.db.items("carts", user, r=self.quorum))
-        if not lines:
+        cart = self.db.get("carts", user, r=self.quorum)
+        if not cart.document:
             raise ValueError("the cart is empty")
         # Order numbers sort by time. The random suffix distinguishes simultaneous orders.
         number = f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%S.%f}/{secrets.token_hex(4)}"
-        products = json.dumps({line.sort: int(line.value or 0) for line in lines})
         # The order comes first: a crash here leaves a full cart, but loses no order.
-        self.db.put("orders", user, products, sort=number, content_type=JSON, w=self.quorum)
-        for line in lines:
-            # The context limits the delete to the quantity ordered. Concurrent additions remain.
-            self.db.delete("carts", user, sort=line.sort, context=line.context, w=self.quorum)
+        self.db.put("orders", user, cart.document, sort=number, w=self.quorum)
+        # The context limits the delete to what was ordered. Concurrent changes remain.
+        self.db.delete("carts", user, context=cart.context, w=self.quorum)
         return number
 
     def orders(self, session: str, limit: int = 20) -> list[tuple[str, dict[str, int]]]:
@@ -139,8 +137,8 @@ def main(token: str, *nodes: str) -> None:
         session = shop.log_in(email)
         shop.change_profile(session, city="Oslo")
         print("profile:", shop.profile(session))
-        shop.add_to_cart(session, "tea", 2)
-        shop.add_to_cart(session, "milk")
+        shop.set_quantity(session, "tea", 2)
+        shop.set_quantity(session, "milk", 1)
         print("cart:", shop.cart(session))
         number = shop.check_out(session)
         print("orders:", shop.orders(session))

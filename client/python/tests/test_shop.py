@@ -24,7 +24,7 @@ def test_shop_orders_and_likes_survive_network_partition(dev: DevCluster) -> Non
     placed: dict[str, dict[str, int]] = {}
 
     def buy(side: Shop, session: str, product: str, quantity: int) -> None:
-        side.add_to_cart(session, product, quantity)
+        side.set_quantity(session, product, quantity)
         placed[side.check_out(session)] = {product: quantity}
         side.like("tea")
 
@@ -41,8 +41,8 @@ def test_shop_orders_and_likes_survive_network_partition(dev: DevCluster) -> Non
         buy(east, again, "milk", quantity)
     west.change_profile(anna, city="Oslo", name=None)
     east.change_profile(again, phone="555")
-    west.add_to_cart(anna, "jam")
-    east.add_to_cart(anna, "jam", 2)
+    west.set_quantity(anna, "jam", 1)
+    east.set_quantity(anna, "rice", 2)
     assert (west.likes("tea"), east.likes("tea")) == (4, 4), "each side knows only its own"
     shop.work(db, until_current=True)
     with pytest.raises(Unavailable), dev.client(dev.nodes[2], timeout=1).lock("jobs", "nightly", wait=0):
@@ -53,7 +53,7 @@ def test_shop_orders_and_likes_survive_network_partition(dev: DevCluster) -> Non
     for side in (west, east):
         assert side.orders(again) == sorted(placed.items(), reverse=True)
         assert side.likes("tea") == len(placed) == 7
-        assert side.cart(anna) == {"jam": 3}
+        assert side.cart(anna) == {"jam": 1, "rice": 2}
         assert side.profile(anna) == {"email": "anna@example.org", "city": "Oslo", "phone": "555"}
     shop.work(db, until_current=True)
     reports = [shop.report(db, day) for day in {number[:10] for number in placed}]
