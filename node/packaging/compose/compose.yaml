@@ -1,5 +1,6 @@
 # Three nodes on one machine. Create the certificates once, start the cluster, and then run any command:
 #
+#   docker compose run --rm chown
 #   docker compose run --rm ca tls ca --out /pki --cluster-name compose
 #   for n in n1 n2 n3; do docker compose run --rm ca tls node --ca /pki --host $n --name $n --out /$n; done
 #   docker compose run --rm ca tls client --ca /pki --role admin --out /client
@@ -10,7 +11,6 @@
 
 x-node: &node
   image: quorate:0.4.0
-  user: "0:0" # new volumes belong to root
   restart: unless-stopped
   stop_grace_period: 30s
 
@@ -28,6 +28,22 @@ services:
     <<: *node
     command: [serve, --config, /etc/quorate/node.toml, --name, n3, --advertise, "n3:7400"]
     volumes: ["./node.toml:/etc/quorate/node.toml:ro", "n3-tls:/etc/quorate/tls:ro", "n3-data:/var/lib/quorate"]
+
+  # New volumes belong to root, so give them to the image's user. Only this service runs as root.
+  chown:
+    image: docker.io/library/busybox:1.37
+    profiles: [once]
+    network_mode: none
+    command: [chown, -R, "10001:10001", /volumes]
+    volumes:
+      - pki:/volumes/pki
+      - client:/volumes/client
+      - n1-tls:/volumes/n1-tls
+      - n2-tls:/volumes/n2-tls
+      - n3-tls:/volumes/n3-tls
+      - n1-data:/volumes/n1-data
+      - n2-data:/volumes/n2-data
+      - n3-data:/volumes/n3-data
 
   # Signs certificates. No node has the CA's key.
   ca:
