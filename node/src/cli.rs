@@ -130,9 +130,10 @@ fn run(cli: Cli) -> Result<u8, Failure> {
         } => return manual.run(&mut Out::stdout(format)).map(|()| 0),
         Cli {
             command: Command::Bulk(BulkCommand::Backup(backup)),
+            timeout,
             ..
         } if backup.needs_no_cluster() => {
-            return backup.run_verify_or_show(&mut Out::stdout(format));
+            return backup.run_subcommand(timeout, &mut Out::stdout(format));
         }
         cli => cli,
     };

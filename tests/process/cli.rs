@@ -2,6 +2,7 @@
 
 mod backup;
 mod backup_security;
+mod backup_series;
 mod documents;
 mod engines;
 mod health;

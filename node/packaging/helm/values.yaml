@@ -24,6 +24,20 @@ storage:
   # The default class if empty.
   className: ""
 
+# A CronJob that backs up to an object store. README.md describes the Secrets that it needs.
+backup:
+  enabled: false
+  # Such as s3://backups/orders.
+  root: ""
+  schedule: "0 3 * * *"
+  fullEvery: 7d
+  # Such as 30d. Nothing is pruned if empty.
+  keep: ""
+  encrypted: false
+  # An account with a cloud role, instead of an access key.
+  serviceAccountName: default
+  resources: {}
+
 # A node uses half of the memory limit, unless `settings` sets `memory`. It needs at least 512 MiB.
 resources:
   requests: { cpu: 500m } # the memory request defaults to the limit

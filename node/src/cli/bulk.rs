@@ -47,16 +47,18 @@ pub(crate) enum BulkCommand {
         "feed orders --from-now --part 1/4",
     ]))]
     Feed(change_feed::FeedArgs),
-    /// Back up buckets, or inspect an existing backup.
+    /// Back up buckets, or manage existing backups.
     #[command(after_help = examples(&[
         "backup monday",
         "backup tuesday --since monday",
+        "backup backups --auto",
         "backup carts --bucket carts",
     ]))]
     Backup(backup::BackupArgs),
     /// Restore a backup into this cluster.
     #[command(after_help = examples(&[
         "restore monday",
+        "restore backups --before 2027-01-31T14:00:00Z",
         "restore monday --bucket default --as earlier",
         "restore monday --merge --dry-run",
         "restore monday --bucket default --key cart --replace",

@@ -168,6 +168,25 @@ def check_files(cluster):
         assert (root / "var/lib/quorate/data").stat().st_mode & 0o777 == 0o700
 
 
+def check_backup_job():
+    """Runs the CronJob's commands with its profile, but with a directory instead of an object store."""
+    assert all(each["kind"] != "CronJob" for each in render())
+    for extra in ["backup.encrypted=true", "backup.keep=30d"]:
+        manifests = render(ZONES, "backup.enabled=true", "backup.root=s3://series", extra)
+        own = {each["kind"]: each for each in manifests if each["metadata"]["name"] == "orders-backup"}
+        kubernetes_validate.validate(own["CronJob"], "1.25", strict=True)
+    pod = own["CronJob"]["spec"]["jobTemplate"]["spec"]["template"]
+    peers = [peer["podSelector"]["matchLabels"] for peer in policies(manifests)[0]["ingress"][0]["from"]]
+    assert [matches(peer, pod["metadata"]["labels"]) for peer in peers] == [False, True]
+    shutil.copytree("cluster/client", "job/secret")
+    os.mkdir("job/config")
+    Path("job/config/client.toml").write_text(own["ConfigMap"]["data"]["client.toml"])
+    for container in pod["spec"]["initContainers"] + pod["spec"]["containers"]:
+        args = [arg.removeprefix("s3://") for arg in container["args"]]
+        output(QUORATE, "--profile", "job/config/client.toml", *args)
+    assert quorate("backup verify series")["keys"] == 1
+
+
 def check_pods(cluster):
     print("the pods bootstrap a cluster", flush=True)
     run_readme_block(0, cluster)
@@ -180,6 +199,7 @@ def check_pods(cluster):
     assert {node["name"]: node["zone"] for node in quorate("status")["nodes"]} == zones
     assert sorted(zones.values()) == ["a", "b", "c"]
     check_tokens(cluster, plaintext=False)
+    check_backup_job()
 
     print("a pod vanishes, and comes back under another address", flush=True)
     cluster.delete("orders-b-0", gracefully=False)

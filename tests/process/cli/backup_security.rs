@@ -229,3 +229,32 @@ fn encrypted_backup_needs_private_key_to_resume_or_restore() {
     fs::rename(path("plain/backup.json"), path("plain/unfinished.json")).unwrap();
     assert_fails(&dev, "backup plain -R both", "is not encrypted");
 }
+
+#[cfg(feature = "encryption")]
+#[test]
+fn encrypted_series_needs_identity_and_starts_new_chain_for_new_recipient() {
+    let dev = DevCluster::with_nodes(1);
+    fs::write(
+        dev.dir.path().join("keys"),
+        format!("{ANNA_SECRET}\n{BO_SECRET}"),
+    )
+    .unwrap();
+    dev.ok(&words("put default k v"));
+    for key in [
+        ANNA_PUBLIC,
+        ANNA_PUBLIC,
+        BO_PUBLIC,
+        ANNA_PUBLIC,
+        ANNA_PUBLIC,
+    ] {
+        dev.ok(&words(&format!("backup root --auto -i keys -r {key}")));
+    }
+    let prune = "backup prune root --keep 0s --yes";
+    for line in ["backup root --auto", "backup list root", prune] {
+        assert_fails(&dev, line, "--identity");
+    }
+    dev.ok(&words(&format!("{prune} -i keys")));
+    assert_eq!(files(&dev.dir.path().join("root")).count(), 3);
+    dev.ok(&words("restore root -i keys --as copy"));
+    assert_eq!(dev.ok(&words("get copy k")).values(), ["v"]);
+}

@@ -9,6 +9,7 @@ use quorate_harness::{DevCluster, Ports, bash};
 
 const README: &str = include_str!("../../../README.md");
 const DEPLOY_DOC: &str = include_str!("../../../node/docs/how-to/deploy.md");
+const TOTAL_LOSS_DOC: &str = include_str!("../../../node/docs/how-to/total-loss.md");
 const CHANGE_RING_DOC: &str = include_str!("../../../node/docs/how-to/change-ring.md");
 const ACCESS_DOC: &str = include_str!("../../../node/docs/how-to/access.md");
 const MODEL_DATA_DOC: &str = include_str!("../../../node/docs/how-to/model-data.md");
@@ -171,6 +172,17 @@ impl Drop for KillOnDrop<'_> {
 
 #[test]
 fn deployment_doc_examples_match_output() {
+    run_with_own_nodes(&section_steps(DEPLOY_DOC, "Rehearse on one machine"));
+}
+
+#[test]
+#[ignore = "second tier"]
+fn total_loss_drill_restores_data_and_application_access() {
+    run_with_own_nodes(&section_steps(TOTAL_LOSS_DOC, "Rehearse the recovery"));
+}
+
+/// Runs commands that start three nodes with `quorate init` and `serve`.
+fn run_with_own_nodes(steps: &[ConsoleStep<'_>]) {
     let ports = Ports::reserve();
     let dir = tempfile::tempdir().unwrap();
     let _killer = KillOnDrop(dir.path());
@@ -187,8 +199,7 @@ fn deployment_doc_examples_match_output() {
             )
         })
     };
-    let set_up = section_steps(DEPLOY_DOC, "Rehearse on one machine");
-    run_steps(dir.path(), None, &set_up, map_ports);
+    run_steps(dir.path(), None, steps, map_ports);
 }
 
 /// The README's program equals the one in the library's documentation, which the doc tests compile.

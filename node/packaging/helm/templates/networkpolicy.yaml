@@ -13,6 +13,10 @@ spec:
     - from:
         - podSelector:
             matchLabels: {{- include "quorate.selector" . | nindent 14 }}
+        {{- if (.Values.backup).enabled }}
+        - podSelector:
+            matchLabels: {{- include "quorate.backupSelector" . | nindent 14 }}
+        {{- end }}
       ports:
         - { port: 7400, protocol: UDP }
     {{- /* An empty `from` would admit everybody. */}}

@@ -4,13 +4,16 @@
 //! acknowledged before it began, but it is not a point-in-time snapshot.
 
 mod access_rules;
+mod auto;
 mod changed_keys;
 mod encryption;
 mod folder;
 mod key_selection;
 mod manifest;
+mod prune;
 mod read;
 mod restore;
+mod series;
 mod totals;
 mod write;
 
@@ -19,13 +22,14 @@ pub use self::manifest::files_of_backup;
 use std::{
     cell::RefCell,
     fmt::Display,
-    path::PathBuf,
+    path::{Path, PathBuf},
     process::exit,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
     },
-    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
+    thread,
+    time::{Duration, Instant},
 };
 
 use bytes::Bytes;
@@ -33,13 +37,20 @@ use quorate_client::{Client, raw};
 use quorate_ring::Token;
 use quorate_server::view::text_formats::{format_size, rfc3339};
 use quorate_wire::{ErrorCode, Mode};
-use tokio::{sync::mpsc, task::spawn_blocking};
+use tokio::{
+    runtime,
+    signal::ctrl_c,
+    sync::{mpsc, oneshot},
+    task::spawn_blocking,
+};
 
 use self::{
     encryption::{EncryptionKeys, RecipientArgs},
     folder::BackupFolder,
     manifest::{BaseBackupRef, BucketBackup, Manifest, ResumePoint},
-    read::{BackupChain, BackupCorruption, BackupReadArgs, RecordReadResult},
+    prune::{PruneArgs, parse_period},
+    read::{BackupChain, BackupCorruption, BackupReadArgs, IdentityArgs, RecordReadResult},
+    series::{Series, now_ms, select_backup, time_in_name},
     totals::BackupTotals,
     write::BucketWriter,
 };
@@ -81,6 +92,14 @@ pub(crate) struct BackupArgs {
     /// backup, because a restore needs both.
     #[arg(long, value_name = "TARGET")]
     since: Option<PathBuf>,
+    /// Add the next backup to the series below TARGET: resume an interrupted one, or take an
+    /// incremental or a full one.
+    #[arg(long, conflicts_with_all = ["since", "base"])]
+    auto: bool,
+    /// With --auto, take a full backup if the newest full one is older than this.
+    #[arg(long, value_name = "TIME", requires = "auto", conflicts_with = "since")]
+    #[arg(default_value = "7d", value_parser = parse_period)]
+    full_every: Duration,
     #[command(flatten)]
     recipients: RecipientArgs,
     #[command(flatten)]
@@ -89,13 +108,13 @@ pub(crate) struct BackupArgs {
     subcommand: Option<BackupCommand>,
 }
 
-/// The subcommands that only read a backup.
+/// The subcommands that need no cluster.
 #[derive(Debug, clap::Subcommand)]
 enum BackupCommand {
     /// Read an entire backup and report any corruption.
     #[command(after_help = examples(&["backup verify monday"]))]
     Verify {
-        /// The directory of the backup.
+        /// A backup, or a series for its newest complete backup.
         target: PathBuf,
         #[command(flatten)]
         chain: BackupReadArgs,
@@ -103,11 +122,22 @@ enum BackupCommand {
     /// Show what a backup contains.
     #[command(after_help = examples(&["backup show monday"]))]
     Show {
-        /// The directory of the backup.
+        /// A backup, or a series for its newest complete backup.
         target: PathBuf,
         #[command(flatten)]
         chain: BackupReadArgs,
     },
+    /// List the backups of a series, oldest first.
+    #[command(after_help = examples(&["backup list backups"]))]
+    List {
+        /// The directory or object store URL of the series.
+        root: PathBuf,
+        #[command(flatten)]
+        keys: IdentityArgs,
+    },
+    /// Delete the old chains of a series, but keep the two newest complete ones.
+    #[command(after_help = examples(&["backup prune backups --keep 30d --dry-run"]))]
+    Prune(PruneArgs),
 }
 
 impl BackupArgs {
@@ -116,13 +146,24 @@ impl BackupArgs {
         self.subcommand.is_some()
     }
 
-    /// Runs `backup verify` or `backup show`, which need no cluster.
-    pub(crate) fn run_verify_or_show(&self, out: &mut Out) -> Result<u8, Failure> {
+    /// Runs a subcommand. A request to an object store is retried for `timeout`.
+    pub(crate) fn run_subcommand(
+        &self,
+        timeout: Option<Duration>,
+        out: &mut Out,
+    ) -> Result<u8, Failure> {
         match &self.subcommand {
-            Some(BackupCommand::Verify { target, chain }) => verify(&chain.open(target)?, out),
-            Some(BackupCommand::Show { target, chain }) => {
-                show_manifest(&chain.open_folder(target)?, out).map(|()| 0)
+            Some(BackupCommand::Verify { target, chain }) => {
+                verify(&chain.open(target, None, timeout)?, out)
             }
+            Some(BackupCommand::Show { target, chain }) => {
+                let folder = chain.keys.locate_folder(target, timeout)?.open()?;
+                show_manifest(&select_backup(folder, None)?, out).map(|()| 0)
+            }
+            Some(BackupCommand::List { root, keys }) => {
+                Series::read(&keys.locate_folder(root, timeout)?)?.print(out)
+            }
+            Some(BackupCommand::Prune(prune)) => prune.run(timeout, out),
             None => Ok(0),
         }
     }
@@ -135,19 +176,32 @@ impl BackupArgs {
         out: &mut Out,
     ) -> Result<u8, Failure> {
         let Some(target) = &self.target else {
-            return self.run_verify_or_show(out);
+            return self.run_subcommand(retry_for, out);
         };
         let began = Instant::now();
         let keys = Arc::new(EncryptionKeys::from_args(
             &self.recipients,
-            &self.chain.identity,
+            &self.chain.keys.identity,
         )?);
         if keys.decrypts() && !keys.encrypts() {
             return Err(Failure::usage(
                 "--identity only decrypts; add --recipient, so that this backup is encrypted too",
             ));
         }
-        let (folder, _lock) = BackupFolder::create(target, &keys)?;
+        let locate = |target: &Path| BackupFolder::locate(target, keys.clone(), retry_for);
+        let (target, since) = if self.auto {
+            auto::next_backup(
+                client,
+                &locate(target)?,
+                target,
+                &self.bucket,
+                self.full_every,
+            )
+            .await?
+        } else {
+            (target.clone(), self.since.clone())
+        };
+        let (folder, _lock) = locate(&target)?.create()?;
         let manifest = match Manifest::read_unfinished(&folder)? {
             _ if Manifest::finished_backup_exists(&folder)? => {
                 let message = format!(
@@ -157,11 +211,12 @@ impl BackupArgs {
                 return Err(Failure::usage(message));
             }
             Some(manifest) => self.check_resumable(client, &folder, manifest)?,
-            None => self.new_manifest(client, &folder).await?,
+            None => self.new_manifest(client, &folder, since.as_deref()).await?,
         };
         let bases = [self.since.as_slice(), self.chain.base.as_slice()].concat();
         let base_chain = BackupChain::open_base_backups(&folder, &manifest, &bases)?;
-        if let Some(base_chain) = &base_chain {
+        // `--auto` has checked the files while choosing the base.
+        if let Some(base_chain) = base_chain.as_ref().filter(|_| !self.auto) {
             for (folder, manifest) in &base_chain.layers {
                 read::check_backup_files_intact(
                     folder,
@@ -189,14 +244,8 @@ impl BackupArgs {
         } else {
             "run the same command again to resume the backup"
         };
-        let interrupted = tokio::spawn(async move {
-            if tokio::signal::ctrl_c().await.is_ok() {
-                print_note(&format!("\ninterrupted; {advice}"));
-                exit(130);
-            }
-        });
+        let _interrupt = exit_on_interrupt(advice)?;
         let copied = back_up_buckets(client, manifest, folder, base_chain, retry_for).await;
-        interrupted.abort();
         let manifest = copied.map_err(|mut failure| {
             failure.advice = Some(advice.to_owned());
             failure
@@ -218,7 +267,9 @@ impl BackupArgs {
         &self,
         client: &Client,
         folder: &BackupFolder,
+        since: Option<&Path>,
     ) -> Result<Manifest, Failure> {
+        check_not_a_series(folder)?;
         let existing = client.admin().buckets().await?;
         let mut chosen: Vec<String> = existing.into_iter().map(|bucket| bucket.name).collect();
         if let Some(name) = self.bucket.iter().find(|name| !chosen.contains(name)) {
@@ -229,12 +280,16 @@ impl BackupArgs {
         chosen.sort_unstable();
         let seed = raw::ring(client).await?.ring.seed();
         let id = client.op_id().to_string();
-        let mut manifest =
-            Manifest::new(id, Manifest::cluster_id_text(client), seed, now_rfc3339());
+        let mut manifest = Manifest::new(
+            id,
+            Manifest::cluster_id_text(client),
+            seed,
+            rfc3339(now_ms()),
+        );
         manifest.selected_buckets = chosen;
         manifest.recipients = folder.keys.recipients();
-        if let Some(since) = &self.since {
-            let base = BackupFolder::open(since, &folder.keys)?;
+        if let Some(since) = since {
+            let base = folder.open_other(since)?;
             if Manifest::open(&base)?.cluster != manifest.cluster {
                 let message = format!("{} is a backup of another cluster", base.name());
                 return Err(Failure::usage(message));
@@ -263,8 +318,7 @@ impl BackupArgs {
         buckets.sort_unstable();
         buckets.dedup();
         let since = self.since.as_ref();
-        let since = since
-            .map(|since| BaseBackupRef::new(folder, &BackupFolder::open(since, &folder.keys)?));
+        let since = since.map(|since| BaseBackupRef::new(folder, &folder.open_other(since)?));
         let other = if manifest.cluster != Manifest::cluster_id_text(client) {
             "belongs to another cluster".to_owned()
         } else if !buckets.is_empty() && buckets != manifest.selected_buckets {
@@ -336,7 +390,7 @@ async fn back_up_buckets(
     progress.stop_display().await;
     copied?;
     manifest.access = access_rules::fetch_access_rules(client, retry_for).await?;
-    manifest.ended = Some(now_rfc3339());
+    manifest.ended = Some(rfc3339(now_ms()));
     manifest.save_finished(&folder)?;
     Ok(manifest)
 }
@@ -517,9 +571,39 @@ impl BucketBackupTask {
     }
 }
 
-fn now_rfc3339() -> String {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH);
-    rfc3339(since.map_or(0, |since| u64::try_from(since.as_millis()).unwrap_or(0)))
+/// Exits on Ctrl-C, until the result is dropped. This needs a thread, because waiting for an object store
+/// blocks the main one.
+fn exit_on_interrupt(advice: &'static str) -> Result<oneshot::Sender<()>, Failure> {
+    let (guard, dropped) = oneshot::channel();
+    let runtime = runtime::Builder::new_current_thread().enable_io().build()?;
+    let wait = async move {
+        tokio::select! {
+            Ok(()) = ctrl_c() => {
+                print_note(&format!("\ninterrupted; {advice}"));
+                exit(130);
+            }
+            _ = dropped => {}
+        }
+    };
+    thread::spawn(move || runtime.block_on(wait));
+    Ok(guard)
+}
+
+/// Rejects a single backup in the root of a series, where it would hide the series from `restore`.
+fn check_not_a_series(folder: &BackupFolder) -> Result<(), Failure> {
+    // A single backup does not otherwise need a listing, so ignore its failure.
+    let names = folder.list().unwrap_or_default();
+    if names
+        .iter()
+        .any(|name| name.strip_suffix('/').and_then(time_in_name).is_some())
+    {
+        let message = format!(
+            "{} contains a series of backups; add --auto to continue it",
+            folder.name()
+        );
+        return Err(Failure::usage(message));
+    }
+    Ok(())
 }
 
 /// Warns if nodes hold hints. A key that exists only in hints is not listed, so the backup misses
@@ -552,7 +636,9 @@ fn print_summary(
         totals.add_unreadable_keys(part, |_| true);
     }
     let exit = totals.exit_code();
-    out.print(totals.to_json(began), || {
+    let mut json = totals.to_json(began);
+    json["target"] = target.to_string().into();
+    out.print(json, || {
         let state = if exit == 0 { "ok" } else { "incomplete" };
         let mut lines = vec![format!(
             "{state}  {} keys of {} buckets, {}, in {:.1} s",
@@ -593,6 +679,7 @@ fn verify(chain: &BackupChain, out: &mut Out) -> Result<u8, Failure> {
                 RecordReadResult::Corrupt => totals.count_corrupt_key(bucket, key),
             }
         }
+        chain.fail_if_unreadable("the backup could not be verified")?;
         totals.add_corruption(corruption.into_inner());
         totals.add_unreadable_keys(part, |_| true);
     }

@@ -5,17 +5,21 @@
 //! are not followed, and files are never modified in place. Encrypted files get the suffix `.age`
 //! transparently.
 
-#[cfg(any(feature = "object-store", test))]
-mod cloud_env_vars;
+#[cfg(feature = "object-store")]
+mod cloud_config;
+#[cfg(feature = "object-store")]
+mod cloud_retry;
 #[cfg(feature = "object-store")]
 mod cloud_storage;
 
 use std::{
+    collections::BTreeSet,
     fs::{self, DirBuilder, File, OpenOptions, TryLockError},
     io::{self, Read as _},
     os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _},
     path::{Path, PathBuf},
     sync::Arc,
+    time::Duration,
 };
 
 use nix::libc::{ELOOP, O_NOFOLLOW, O_NONBLOCK};
@@ -34,16 +38,43 @@ use self::cloud_storage::Objects;
 /// The file names of a manifest. A directory with either file holds a backup.
 pub(super) const FINISHED_MANIFEST: &str = "backup.json";
 pub(super) const UNFINISHED_MANIFEST: &str = "unfinished.json";
+/// The manifest of a backup that `prune` has begun to delete.
+pub(super) const DELETING_MANIFEST: &str = "deleting.json";
 const MANIFEST_FILE_NAMES: [&str; 2] = [FINISHED_MANIFEST, UNFINISHED_MANIFEST];
 const ENCRYPTED_SUFFIX: &str = ".age";
 
-/// The directory or object store prefix that holds one backup.
+/// The reason why a file of a backup cannot be used.
+#[derive(Debug)]
+pub(super) enum ReadError {
+    /// The file is malformed, fails its checksum, or is certainly missing.
+    Corrupt(Failure),
+    /// The file may be intact.
+    Unreadable(Failure),
+}
+
+impl From<Failure> for ReadError {
+    fn from(failure: Failure) -> Self {
+        Self::Unreadable(failure)
+    }
+}
+
+impl From<ReadError> for Failure {
+    fn from((ReadError::Corrupt(failure) | ReadError::Unreadable(failure)): ReadError) -> Self {
+        failure
+    }
+}
+
+/// The directory or object store prefix that holds one backup, or a series of backups.
 #[derive(Debug)]
 pub(super) struct BackupFolder {
-    /// The path or URL, as the user typed it; quoted if it is not printable.
+    /// The path or URL, as the user typed it.
+    target: PathBuf,
+    /// The same for messages; quoted if it is not printable.
     name: String,
     files: Files,
     pub(super) keys: Arc<EncryptionKeys>,
+    /// How long to retry a request to an object store.
+    timeout: Option<Duration>,
     /// The suffix of every stored file's name: [`ENCRYPTED_SUFFIX`], or empty.
     suffix: &'static str,
 }
@@ -65,27 +96,24 @@ pub(super) struct BackupLock(
 
 impl BackupFolder {
     /// Opens a backup for reading. Encryption is detected from the manifest's file name.
-    pub(super) fn open(target: &Path, keys: &Arc<EncryptionKeys>) -> Result<Self, Failure> {
-        let mut folder = Self::new(target, keys, ENCRYPTED_SUFFIX)?;
-        if !folder.has_manifest()? {
-            folder.suffix = "";
-            if keys.decrypts() && folder.has_manifest()? {
+    pub(super) fn open(mut self) -> Result<Self, Failure> {
+        self.suffix = ENCRYPTED_SUFFIX;
+        if !self.has_manifest()? {
+            self.suffix = "";
+            if self.keys.decrypts() && self.has_manifest()? {
                 print_note(&format!(
                     "warning: {} is not encrypted, so --identity is ignored; if you created this \
                      backup with encryption, somebody has replaced it",
-                    folder.name
+                    self.name
                 ));
             }
         }
-        Ok(folder)
+        Ok(self)
     }
 
-    /// Opens a backup for writing, and locks it. The backup is encrypted exactly if `keys` has recipients.
-    pub(super) fn create(
-        target: &Path,
-        keys: &Arc<EncryptionKeys>,
-    ) -> Result<(Self, BackupLock), Failure> {
-        let (suffix, other, kind) = if keys.encrypts() {
+    /// Opens a backup for writing, and locks it. The backup is encrypted exactly if the keys have recipients.
+    pub(super) fn create(self) -> Result<(Self, BackupLock), Failure> {
+        let (suffix, other, kind) = if self.keys.encrypts() {
             (
                 ENCRYPTED_SUFFIX,
                 "",
@@ -99,7 +127,10 @@ impl BackupFolder {
                  directory",
             )
         };
-        let folder = Self::new(target, keys, other)?;
+        let folder = Self {
+            suffix: other,
+            ..self
+        };
         let lock = folder.lock()?;
         if folder.has_manifest()? {
             return Err(Failure::usage(format!(
@@ -110,26 +141,102 @@ impl BackupFolder {
         Ok((Self { suffix, ..folder }, lock))
     }
 
-    fn new(
+    /// Checks a path or URL, without accessing it.
+    pub(super) fn locate(
         target: &Path,
-        keys: &Arc<EncryptionKeys>,
-        suffix: &'static str,
+        keys: Arc<EncryptionKeys>,
+        timeout: Option<Duration>,
     ) -> Result<Self, Failure> {
         let name = show_key(target.as_os_str().as_encoded_bytes());
-        let files = if name.contains("://") {
-            objects(&name)?
+        // A mistyped URL such as `s3:/bucket` must not become a local directory.
+        let text = target.to_string_lossy().to_lowercase();
+        let is_url = text.contains("://")
+            || ["s3:", "gs:", "az:"]
+                .iter()
+                .any(|scheme| text.starts_with(scheme));
+        let files = if is_url {
+            objects(target.to_str().unwrap_or_default(), timeout)
+                .map_err(|error| Failure::usage(format!("{name}: {error}")))?
         } else {
             Files::Directory(target.to_owned())
         };
+        let target = target.to_owned();
         Ok(Self {
+            target,
             name,
             files,
-            keys: keys.clone(),
-            suffix,
+            keys,
+            timeout,
+            suffix: "",
         })
     }
 
-    fn has_manifest(&self) -> Result<bool, Failure> {
+    /// Opens another backup with the same keys and timeout.
+    pub(super) fn open_other(&self, target: &Path) -> Result<Self, Failure> {
+        Self::locate(target, self.keys.clone(), self.timeout)?.open()
+    }
+
+    /// Returns a subfolder, which shares this folder's connections.
+    pub(super) fn child(&self, name: &str) -> Self {
+        let files = match &self.files {
+            Files::Directory(path) => Files::Directory(path.join(name)),
+            #[cfg(feature = "object-store")]
+            Files::Objects(objects) => Files::Objects(objects.child(name)),
+        };
+        self.with_location(self.target.join(name), files)
+    }
+
+    fn with_location(&self, target: PathBuf, files: Files) -> Self {
+        let name = show_key(target.as_os_str().as_encoded_bytes());
+        Self {
+            target,
+            name,
+            files,
+            keys: self.keys.clone(),
+            ..*self
+        }
+    }
+
+    /// Returns the names in this folder. Those of subfolders, but not of links to them, end in a slash.
+    pub(super) fn list(&self) -> Result<BTreeSet<String>, Failure> {
+        let names = match &self.files {
+            Files::Directory(path) => list_directory(path),
+            #[cfg(feature = "object-store")]
+            Files::Objects(objects) => objects.list(),
+        };
+        names.map_err(|error| {
+            if error.kind() == io::ErrorKind::NotFound {
+                Failure::new(
+                    ErrorCode::NotFound,
+                    format!("there is no backup in {}", self.name),
+                )
+            } else {
+                self.io_failure("", &error)
+            }
+        })
+    }
+
+    /// Detects whether the backup is encrypted, and returns the names of its files without the suffix.
+    pub(super) fn list_backup_files(&mut self) -> Result<BTreeSet<String>, Failure> {
+        let names = match self.list() {
+            Err(failure) if failure.code == ErrorCode::NotFound => BTreeSet::new(),
+            names => names?,
+        };
+        let mut manifests = MANIFEST_FILE_NAMES.iter().chain(&[DELETING_MANIFEST]);
+        let is_encrypted =
+            manifests.any(|name| names.contains(&format!("{name}{ENCRYPTED_SUFFIX}")));
+        self.suffix = if is_encrypted { ENCRYPTED_SUFFIX } else { "" };
+        let names = names
+            .iter()
+            .filter_map(|name| name.strip_suffix(self.suffix));
+        Ok(names.map(str::to_owned).collect())
+    }
+
+    pub(super) fn is_manifest_name(name: &str) -> bool {
+        MANIFEST_FILE_NAMES.contains(&name.trim_end_matches(ENCRYPTED_SUFFIX))
+    }
+
+    pub(super) fn has_manifest(&self) -> Result<bool, Failure> {
         Ok(self.file_size(FINISHED_MANIFEST)?.is_some()
             || self.file_size(UNFINISHED_MANIFEST)?.is_some())
     }
@@ -171,18 +278,32 @@ impl BackupFolder {
         }
     }
 
+    /// Creates the directory if necessary, but not its parent, whose absence may mean an unmounted volume.
+    pub(super) fn create_directory(&self) -> Result<(), Failure> {
+        match self
+            .directory()
+            .map(|path| DirBuilder::new().mode(0o700).create(path))
+        {
+            Some(Err(error)) if error.kind() == io::ErrorKind::NotFound => {
+                Err(Failure::usage(format!(
+                    "the parent directory of {} does not exist; create it, or mount its volume",
+                    self.name
+                )))
+            }
+            Some(Err(error)) if error.kind() != io::ErrorKind::AlreadyExists => {
+                Err(self.io_failure("", &error))
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Creates the directory if necessary, and locks it. Rejects a non-empty directory without a manifest.
     fn lock(&self) -> Result<BackupLock, Failure> {
         let Some(path) = self.directory() else {
             return Ok(BackupLock(None));
         };
-        match DirBuilder::new().mode(0o700).create(path) {
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
-                self.check_empty_or_backup(path)?;
-            }
-            Err(error) => return Err(self.io_failure("", &error)),
-            Ok(()) => {}
-        }
+        self.create_directory()?;
+        self.check_empty_or_backup()?;
         let lock = open_regular_file(
             File::options().write(true).create(true).mode(0o600),
             &path.join("lock"),
@@ -203,16 +324,12 @@ impl BackupFolder {
         }
     }
 
-    fn check_empty_or_backup(&self, path: &Path) -> Result<(), Failure> {
-        let files = fs::read_dir(path).map_err(|error| self.io_failure("", &error))?;
-        let names = files.map(|file| Ok(file?.file_name().to_string_lossy().into_owned()));
-        let names: io::Result<Vec<String>> = names.collect();
-        let names = names.map_err(|error| self.io_failure("", &error))?;
-        let is_ours =
-            |name: &String| MANIFEST_FILE_NAMES.contains(&name.trim_end_matches(ENCRYPTED_SUFFIX));
+    fn check_empty_or_backup(&self) -> Result<(), Failure> {
+        let names = self.list()?;
+        let is_ours = |name: &String| Self::is_manifest_name(name);
         // A new file system has `lost+found`, and a killed backup may have left a temporary file.
         let other = |name: &&String| {
-            !["lock", "lost+found"].contains(&name.as_str()) && !name.starts_with(TEMP_FILE_PREFIX)
+            !["lock", "lost+found/"].contains(&name.as_str()) && !name.starts_with(TEMP_FILE_PREFIX)
         };
         match names.iter().find(other) {
             Some(other) if !names.iter().any(is_ours) => Err(Failure::usage(format!(
@@ -248,18 +365,29 @@ impl BackupFolder {
     }
 
     /// Returns the content of a file, truncated to `bytes_max` stored bytes, or `None` if it does not exist.
-    pub(super) fn read(&self, file: &str, bytes_max: u64) -> Result<Option<Vec<u8>>, Failure> {
+    pub(super) fn read(&self, file: &str, bytes_max: u64) -> Result<Option<Vec<u8>>, ReadError> {
+        let is_manifest = Self::is_manifest_name(file) || file == DELETING_MANIFEST;
         let file = &self.name_with_encryption_suffix(file);
         let read = match &self.files {
             Files::Directory(path) => read_regular_file(&path.join(file), bytes_max),
             #[cfg(feature = "object-store")]
             Files::Objects(objects) => objects.read(file, bytes_max),
         };
-        match read.map_err(|error| self.io_failure(file, &error))? {
-            Some(bytes) if self.suffix == ENCRYPTED_SUFFIX => {
-                self.keys.decrypt(&self.path_of(file), &bytes).map(Some)
+        match read {
+            Ok(Some(bytes)) if self.is_encrypted() => {
+                match self.keys.decrypt(&self.path_of(file), &bytes) {
+                    // The key is missing or wrong. A key that decrypts the manifest fits all other files.
+                    Err(failure) if is_manifest && failure.code == ErrorCode::InvalidArgument => {
+                        Err(failure.into())
+                    }
+                    plain => plain.map(Some).map_err(ReadError::Corrupt),
+                }
             }
-            plain => Ok(plain),
+            Ok(plain) => Ok(plain),
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+                Err(ReadError::Corrupt(self.io_failure(file, &error)))
+            }
+            Err(error) => Err(self.io_failure(file, &error).into()),
         }
     }
 
@@ -295,6 +423,44 @@ impl BackupFolder {
         }
     }
 
+    /// Removes a file that does no harm if it stays, because a backup account may lack the right to delete.
+    pub(super) fn remove_if_allowed(&self, file: &str) {
+        let _ = self.remove(file);
+    }
+
+    /// Deletes a backup whose manifest names `files`. The manifest is renamed first and removed last, so
+    /// that a partly deleted backup does not look complete, and the deletion can be repeated.
+    pub(super) fn delete_backup(
+        &self,
+        mut files: impl Iterator<Item = String>,
+    ) -> Result<(), Failure> {
+        self.remove(UNFINISHED_MANIFEST)?;
+        let [from, to] = [FINISHED_MANIFEST, DELETING_MANIFEST]
+            .map(|file| self.name_with_encryption_suffix(file));
+        let renamed = match &self.files {
+            Files::Directory(path) => {
+                let _ = fs::remove_file(path.join("lock"));
+                fs::rename(path.join(&from), path.join(to))
+                    .and_then(|()| File::open(path)?.sync_all())
+            }
+            #[cfg(feature = "object-store")]
+            Files::Objects(objects) => objects.rename(&from, &to),
+        };
+        if let Err(error) = renamed
+            && error.kind() != io::ErrorKind::NotFound
+        {
+            return Err(self.io_failure(&from, &error));
+        }
+        files.try_for_each(|file| self.remove(&file))?;
+        self.remove(DELETING_MANIFEST)?;
+        self.remove_directory_if_empty();
+        Ok(())
+    }
+
+    pub(super) fn remove_directory_if_empty(&self) {
+        let _ = self.directory().map(fs::remove_dir);
+    }
+
     /// Returns the name under which this backup's manifest refers to an earlier backup. If both
     /// have the same parent directory, the name is relative, so that they can be moved together.
     pub(super) fn base_backup_reference(&self, base: &Self) -> Result<String, Failure> {
@@ -313,24 +479,29 @@ impl BackupFolder {
         let here = self.canonical_path()?;
         let (parent, _) = here.rsplit_once('/').unwrap_or_default();
         let path = PathBuf::from(format!("{parent}/{name}"));
-        let escapes = match self.directory() {
-            Some(_) => path.is_symlink(),
-            // Directly below `s3://`, the name would select another S3 bucket. URLs can hide `..` and `/`.
-            None => {
-                parent.ends_with('/') || name.contains(['%', '\\', '?', '#']) || name.trim() != name
-            }
+        let files = match &self.files {
+            Files::Directory(_) => (!path.is_symlink()).then(|| Files::Directory(path.clone())),
+            #[cfg(feature = "object-store")]
+            Files::Objects(objects) => objects
+                .parent()
+                .map(|parent| Files::Objects(parent.child(name))),
         };
-        if escapes || name.contains('/') || matches!(name, "" | "." | "..") {
+        let escapes = name.contains('/') || matches!(name, "" | "." | "..");
+        let Some(files) = files.filter(|_| !escapes) else {
             return Err(Failure::usage(format!(
                 "{name:?} does not name a backup in the same parent directory"
             )));
-        }
-        Self::open(&path, &self.keys)
+        };
+        self.with_location(path, files).open()
     }
 
     fn canonical_path(&self) -> Result<String, Failure> {
         let Some(path) = self.directory() else {
-            return Ok(self.name.trim_end_matches('/').to_owned());
+            return Ok(self
+                .target
+                .to_string_lossy()
+                .trim_end_matches('/')
+                .to_owned());
         };
         let whole = path.canonicalize().map_err(|e| self.io_failure("", &e))?;
         Ok(whole.display().to_string())
@@ -350,7 +521,8 @@ fn open_regular_file(options: &mut OpenOptions, path: &Path) -> io::Result<File>
     match options.custom_flags(O_NOFOLLOW | O_NONBLOCK).open(path) {
         Ok(file) if file.metadata()?.is_file() => Ok(file),
         Err(error) if error.raw_os_error() != Some(ELOOP) => Err(error),
-        Ok(_) | Err(_) => Err(io::Error::other(
+        Ok(_) | Err(_) => Err(io::Error::new(
+            io::ErrorKind::InvalidData,
             "expected a regular file, but found a link or a special file",
         )),
     }
@@ -364,6 +536,15 @@ fn read_regular_file(path: &Path, bytes_max: u64) -> io::Result<Option<Vec<u8>>>
     let mut bytes = Vec::new();
     file.take(bytes_max).read_to_end(&mut bytes)?;
     Ok(Some(bytes))
+}
+
+fn list_directory(path: &Path) -> io::Result<BTreeSet<String>> {
+    let names = fs::read_dir(path)?.map(|entry| {
+        let entry = entry?;
+        let slash = if entry.file_type()?.is_dir() { "/" } else { "" };
+        Ok(format!("{}{slash}", entry.file_name().display()))
+    });
+    names.collect()
 }
 
 /// Removes the half-written files that a killed backup has left.
@@ -382,21 +563,16 @@ fn remove_temp_files(dir: &Path) -> io::Result<()> {
 }
 
 #[cfg(feature = "object-store")]
-fn objects(url: &str) -> Result<Files, Failure> {
-    let objects = Objects::open(url);
-    let objects = objects.map_err(|error| Failure::usage(format!("{url}: {error}")))?;
-    Ok(Files::Objects(objects))
+fn objects(url: &str, timeout: Option<Duration>) -> Result<Files, String> {
+    Objects::open(url, timeout).map(Files::Objects)
 }
 
 #[cfg(not(feature = "object-store"))]
-fn objects(url: &str) -> Result<Files, Failure> {
-    Err(Failure::usage(format!(
-        "{url}: {}",
-        quorate_server::config::build_info::missing_feature_message(
-            "object stores",
-            "object-store"
-        )
-    )))
+fn objects(_: &str, _: Option<Duration>) -> Result<Files, String> {
+    Err(quorate_server::config::build_info::missing_feature_message(
+        "object stores",
+        "object-store",
+    ))
 }
 
 #[cfg(test)]
@@ -410,7 +586,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let draft = dir.path().join(format!("{TEMP_FILE_PREFIX}abc"));
         fs::write(&draft, "half").unwrap();
-        let (folder, _lock) = BackupFolder::create(dir.path(), &Arc::default()).unwrap();
+        let folder = BackupFolder::locate(dir.path(), Arc::default(), None).unwrap();
+        let (folder, _lock) = folder.create().unwrap();
         assert!(!draft.exists());
         folder.write("file", b"whole").unwrap();
         let about = fs::metadata(dir.path().join("file")).unwrap();

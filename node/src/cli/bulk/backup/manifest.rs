@@ -16,7 +16,7 @@ use quorate_ring::Token;
 use quorate_wire::{AccessRules, BucketInfo, ErrorCode, Name};
 use serde::{Deserialize, Serialize};
 
-use super::folder::{BackupFolder, FINISHED_MANIFEST, UNFINISHED_MANIFEST};
+use super::folder::{BackupFolder, FINISHED_MANIFEST, ReadError, UNFINISHED_MANIFEST};
 use crate::cli::{failure::Failure, terminal::quoting::show_key};
 
 /// The version number of the backup format. Increase it for a change that older releases would misread.
@@ -145,13 +145,15 @@ impl ResumePoint {
 
 /// Returns the names of the files that a manifest lists, or `None` if it is invalid. Public for fuzzing.
 pub fn files_of_backup(manifest: &[u8]) -> Option<Vec<String>> {
-    let manifest = Manifest::parse(manifest).ok()?;
-    let pairs = manifest.buckets.iter().flat_map(|part| &part.files);
-    Some(
-        pairs
-            .flat_map(|pair| [pair.records_file_name(), pair.index_file_name()])
-            .collect(),
-    )
+    Some(Manifest::parse(manifest).ok()?.file_names().collect())
+}
+
+/// Returns the id of this instance of the bucket's cluster. `None` before the first configuration change.
+pub(super) fn cluster_instance_id(bucket: &BucketInfo) -> Option<u64> {
+    bucket
+        .version_bound
+        .map(|bound| bound.incarnation)
+        .filter(|id| *id != 0)
 }
 
 /// Encodes a name as `KEY` or `KEY:SORT_KEY`, with both parts in base64.
@@ -217,10 +219,10 @@ impl Manifest {
 
     /// Reads the manifest of an interrupted backup, if there is one.
     pub(super) fn read_unfinished(folder: &BackupFolder) -> Result<Option<Self>, Failure> {
-        Self::read(folder, UNFINISHED_MANIFEST)
+        Ok(Self::read(folder, UNFINISHED_MANIFEST)?)
     }
 
-    fn read(folder: &BackupFolder, name: &str) -> Result<Option<Self>, Failure> {
+    pub(super) fn read(folder: &BackupFolder, name: &str) -> Result<Option<Self>, ReadError> {
         /// The fields that all formats of the manifest share.
         #[derive(Deserialize)]
         struct FormatHeader {
@@ -233,10 +235,8 @@ impl Manifest {
         };
         let at = folder.display_path(name);
         let corrupt = |error: String| {
-            Failure::new(
-                ErrorCode::Internal,
-                format!("{at} is corrupt: {}", show_key(error.as_bytes())),
-            )
+            let message = format!("{at} is corrupt: {}", show_key(error.as_bytes()));
+            ReadError::Corrupt(Failure::new(ErrorCode::Internal, message))
         };
         let FormatHeader { format, checksum } =
             serde_json::from_slice(&bytes).map_err(|error| corrupt(error.to_string()))?;
@@ -244,7 +244,8 @@ impl Manifest {
             return Err(Failure::usage(format!(
                 "{at} has format {format} and was written by a newer release; this release reads \
                  format {FORMAT_VERSION}. Use a newer quorate binary"
-            )));
+            ))
+            .into());
         }
         let rest = bytes
             .splitn(3, |byte| *byte == b'\n')
@@ -255,7 +256,10 @@ impl Manifest {
                 "{at} is corrupt: its checksum does not match. If you can repair the file by \
                  hand, also delete the line with the checksum"
             );
-            return Err(Failure::new(ErrorCode::Internal, message));
+            return Err(ReadError::Corrupt(Failure::new(
+                ErrorCode::Internal,
+                message,
+            )));
         }
         Self::parse(&bytes).map_err(corrupt).map(Some)
     }
@@ -306,7 +310,8 @@ impl Manifest {
     /// Writes the manifest as `backup.json`, which marks the backup as finished.
     pub(super) fn save_finished(&self, folder: &BackupFolder) -> Result<(), Failure> {
         folder.write(FINISHED_MANIFEST, &self.to_json()?)?;
-        folder.remove(UNFINISHED_MANIFEST)
+        folder.remove_if_allowed(UNFINISHED_MANIFEST);
+        Ok(())
     }
 
     /// Removes a bucket and its files from a backup that is being written.
@@ -321,8 +326,8 @@ impl Manifest {
         let files: Vec<RecordAndIndexFiles> = parts.flat_map(|part| part.files).collect();
         self.save_unfinished(folder)?;
         for pair in files {
-            folder.remove(&pair.records_file_name())?;
-            folder.remove(&pair.index_file_name())?;
+            folder.remove_if_allowed(&pair.records_file_name());
+            folder.remove_if_allowed(&pair.index_file_name());
         }
         Ok(())
     }
@@ -340,6 +345,30 @@ impl Manifest {
         let rest = json.trim_start_matches("{\n");
         let checksum = blake3::hash(rest.as_bytes());
         Ok(format!("{{\n  \"checksum\": \"{checksum}\",\n{rest}").into_bytes())
+    }
+
+    pub(super) fn file_names(&self) -> impl Iterator<Item = String> {
+        let pairs = self.buckets.iter().flat_map(|part| &part.files);
+        pairs.flat_map(|pair| [pair.records_file_name(), pair.index_file_name()])
+    }
+
+    pub(super) fn key_count(&self) -> u64 {
+        self.buckets.iter().map(|part| part.keys).sum()
+    }
+
+    /// Returns the id that distinguishes the cluster from another one with the same certificates.
+    pub(super) fn cluster_instance_id(&self) -> Option<u64> {
+        self.buckets
+            .iter()
+            .find_map(|part| cluster_instance_id(&part.settings))
+    }
+
+    /// Whether the backup may have been taken from a cluster with these ids.
+    pub(super) fn is_from(&self, cluster: &str, instance: Option<u64>) -> bool {
+        self.cluster == cluster
+            && self
+                .cluster_instance_id()
+                .is_none_or(|id| Some(id) == instance)
     }
 
     pub(super) fn bucket(&self, bucket: &str) -> Option<&BucketBackup> {
@@ -396,6 +425,10 @@ impl BaseBackupRef {
     /// Opens the base backup beside `folder`, and checks by its id that no other backup has replaced it.
     pub(super) fn open(&self, folder: &BackupFolder) -> Result<(BackupFolder, Manifest), Failure> {
         let missing = |failure: Failure| {
+            if failure.code == ErrorCode::Internal {
+                // The base has not moved, but is unreadable or corrupt.
+                return failure;
+            }
             Failure::usage(format!(
                 "the backup in {} is incremental, and its base backup cannot be opened: \
                  {failure}. If the base backup has moved, specify its location with --base",

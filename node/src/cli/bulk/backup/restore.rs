@@ -31,8 +31,9 @@ use self::{
 use super::{
     access_rules::{self, AccessRestorePlan, RulesToRestore},
     key_selection::SelectionArgs,
-    manifest::{BucketBackup, Manifest},
+    manifest::{BucketBackup, Manifest, cluster_instance_id},
     read::{BackupChain, BackupCorruption, BackupReadArgs, RecordReadResult},
+    series::parse_time,
     totals::BackupTotals,
 };
 use crate::cli::{
@@ -61,8 +62,15 @@ const FAILURES_SHOWN: usize = 10;
 #[derive(Debug, clap::Args)]
 #[expect(clippy::struct_excessive_bools, reason = "they are command-line flags")]
 pub(crate) struct RestoreArgs {
-    /// The directory or object store URL of the backup.
+    /// The directory or object store URL of a backup, or of a series of backups.
     target: PathBuf,
+    /// From a series, restore the newest complete backup that ended before this time, for example
+    /// 2027-01-31T14:00:00Z. The default is now.
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    before: Option<u64>,
+    /// Start the versions in strong buckets above this number: the highest fencing token ever seen.
+    #[arg(long, value_name = "VERSION", value_parser = clap::value_parser!(u64).range(..=1 << 52))]
+    version_floor: Option<u64>,
     /// Restore only this bucket; may be given several times.
     #[arg(long)]
     bucket: Vec<String>,
@@ -109,8 +117,10 @@ impl RestoreArgs {
         out: &mut Out,
     ) -> Result<u8, Failure> {
         let began = Instant::now();
-        let chain = self.chain.open(&self.target)?;
+        let chain = self.chain.open(&self.target, self.before, retry_for)?;
         let dests = self.select_destination_buckets(client, &chain).await?;
+        self.warn_of_decreasing_fencing_tokens(client, &dests)
+            .await?;
         // Fetch the cluster time only if the restore needs its start time: `--replace` keeps newer values,
         // last-write-wins writes are backdated to before the start, strong buckets derive version numbers
         // from it, and a dry run uses it to find expired keys.
@@ -194,6 +204,28 @@ impl RestoreArgs {
         self.print_summary(&totals, &rows, &access, began, out)
     }
 
+    /// Only the cluster that was backed up knows how far its versions have advanced since.
+    async fn warn_of_decreasing_fencing_tokens(
+        &self,
+        client: &Client,
+        dests: &[DestinationBucket<'_>],
+    ) -> Result<(), Failure> {
+        for DestinationBucket { backup, name, .. } in dests {
+            if backup.settings.mode != Mode::Strong || self.version_floor.is_some() {
+                continue;
+            }
+            let here = cluster_instance_id(&client.admin().bucket(DEFAULT_BUCKET).await?);
+            if here.is_none() || here != cluster_instance_id(&backup.settings) {
+                print_note(&format!(
+                    "warning: fencing tokens of bucket {name} could decrease, because the backup is from \
+                     another cluster. If applications use them, restore with --merge --version-floor N \
+                     before they start, where N is the highest token ever seen"
+                ));
+            }
+        }
+        Ok(())
+    }
+
     const fn writes_whole_buckets(&self) -> bool {
         !self.dry_run && !self.keys.selects_only_some_keys()
     }
@@ -222,11 +254,7 @@ impl RestoreArgs {
         };
         let default = client.admin().bucket(DEFAULT_BUCKET).await?;
         let here = cluster_instance_id(&default);
-        let is_original = here.is_some()
-            && manifest
-                .buckets
-                .iter()
-                .any(|part| cluster_instance_id(&part.settings) == here);
+        let is_original = here.is_some() && here == manifest.cluster_instance_id();
         let is_recreated = !is_original && manifest.cluster == Manifest::cluster_id_text(client);
         let is_whole = self.bucket.is_empty() && self.name.is_none();
         let input = format!("grants of {}", manifest.id);
@@ -432,7 +460,8 @@ impl RestoreArgs {
         let is_default = dest.name == DEFAULT_BUCKET && settings.name == DEFAULT_BUCKET;
         // A partial restore into the original bucket need not raise the version floor (the minimum for new
         // versions), because every write increases the version. This lets it run during a ring change.
-        let keeps_floor = self.keys.selects_only_some_keys()
+        let keeps_floor = self.version_floor.is_none()
+            && self.keys.selects_only_some_keys()
             && dest.bucket.as_ref().is_some_and(|bucket| {
                 cluster_instance_id(bucket).is_some()
                     && (cluster_instance_id(bucket), bucket.id)
@@ -447,6 +476,7 @@ impl RestoreArgs {
                     here.unwrap_or_default(),
                     began.now_ms(),
                 ))
+                .max(self.version_floor)
             }
             None => None,
         };
@@ -575,6 +605,9 @@ impl RestoreArgs {
         if let Some(pending) = pending {
             pending.finish(&mut counts, totals).await?;
         }
+        chain.fail_if_unreadable(
+            "the restore is incomplete; repeat it once this file can be read",
+        )?;
         if let Some(writer) = &writer {
             check_bucket_not_dropped(&writer.client, &writer.bucket).await?;
         }
@@ -656,15 +689,7 @@ impl RestoreArgs {
     }
 }
 
-/// Returns the id of this instance of the bucket's cluster. `None` before the first configuration change.
-fn cluster_instance_id(bucket: &BucketInfo) -> Option<u64> {
-    bucket
-        .version_bound
-        .map(|bound| bound.incarnation)
-        .filter(|id| *id != 0)
-}
-
-async fn bucket_has_keys(client: &Client, bucket: &str) -> Result<bool, Failure> {
+pub(super) async fn bucket_has_keys(client: &Client, bucket: &str) -> Result<bool, Failure> {
     let mut keys = client.bucket(bucket).keys().limit(1).stream();
     Ok(keys.next().await.transpose()?.is_some())
 }

@@ -153,8 +153,9 @@ impl<'a, I: Iterator<Item = (KeySortPosition, IndexEntry)>> BucketWriter<'a, I> 
         }
         // If an index of the base backup was unreadable, deletion markers are missing. Fail before the
         // manifest lists this file, because a resumed backup would keep it.
-        self.base
-            .map_or(Ok(()), BackupChain::fail_if_index_unreadable)?;
+        if let Some(base) = self.base {
+            base.fail_if_unreadable("the backup is unfinished, because its base cannot be read")?;
+        }
         match page.cursor {
             Some(cursor)
                 if self.bytes >= TARGET_FILE_BYTES || self.began.elapsed() > FILE_AGE_MAX =>

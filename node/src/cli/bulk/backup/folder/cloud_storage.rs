@@ -1,167 +1,262 @@
 //! Files in an object store: `s3://`, `gs://` or `az://`.
 //!
-//! Credentials come from the environment, in the variables that the tools of each store use. The
-//! callers are synchronous, so the requests run in a thread of their own.
-//!
 //! An object store has no locks, so writes are conditional: a file that this process has read is
 //! replaced only if nobody has written it since. If two backups write to one prefix, both write the
 //! manifest, and one of them fails.
 
 use std::{
-    collections::BTreeMap,
-    env, io,
-    sync::{Mutex, PoisonError},
+    collections::{BTreeMap, BTreeSet},
+    io::{self, ErrorKind},
+    sync::{
+        Arc, LazyLock, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicBool, Ordering},
+    },
     thread,
-    time::SystemTime,
+    time::{Duration, SystemTime},
 };
 
 use bytes::Bytes;
+use futures_util::TryStreamExt as _;
 use object_store::{
-    Error, ObjectStore, ObjectStoreExt as _, PutMode, UpdateVersion, parse_url_opts, path::Path,
+    GetOptions, GetRange, ObjectStore, ObjectStoreExt as _, PutMode, PutPayload, UpdateVersion,
+    path::{Path, PathPart},
 };
 use tokio::runtime::{self, Runtime};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::cloud_env_vars::provider_settings;
+use super::{cloud_config::build_client, cloud_retry::RetryPolicy};
+use crate::cli::terminal::output::print_note;
+
+const DEFAULT_TIMEOUT: Duration = Duration::from_mins(5);
+/// The unit in which the progress of an upload is observed.
+const UPLOAD_CHUNK_BYTES: usize = 32 << 10;
+/// The number of chunks that network buffers may hold. Each gets a second to arrive.
+const BUFFERED_CHUNKS_MAX: usize = 128;
+
+static RUNTIME: LazyLock<io::Result<Runtime>> =
+    LazyLock::new(|| runtime::Builder::new_current_thread().enable_all().build());
 
 #[derive(Debug)]
 pub(super) struct Objects {
-    store: Box<dyn ObjectStore>,
+    store: Arc<dyn ObjectStore>,
     prefix: Path,
+    timeout: Duration,
     pub(super) tag: String,
     /// For each object that this process has read or written: the precondition for overwriting it,
     /// which fails if another process has written it since.
     preconditions: Mutex<BTreeMap<String, PutMode>>,
-    /// The runtime that runs the requests to the object store. `None` only during `drop`.
-    runtime: Option<Runtime>,
+    lacks_conditional_writes: AtomicBool,
 }
 
 impl Objects {
-    pub(super) fn open(url: &str) -> io::Result<Self> {
-        // The HTTP client brings no crypto provider of its own. An error only means that one is
-        // already installed.
-        let _ = rustls::crypto::ring::default_provider().install_default();
-        let url = url.parse().map_err(io::Error::other)?;
-        let settings = provider_settings(env::vars_os());
-        let (store, prefix) = parse_url_opts(&url, settings)?;
-        let runtime = runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()?;
-        let process = format!("{} {:?}", std::process::id(), SystemTime::now());
-        let tag = format!(".{:08x}", xxh3_64(process.as_bytes()) >> 32);
-        Ok(Self {
-            store,
-            prefix,
-            tag,
-            preconditions: Mutex::default(),
-            runtime: Some(runtime),
-        })
+    pub(super) fn open(url: &str, timeout: Option<Duration>) -> Result<Self, String> {
+        let (store, prefix) = build_client(url).map_err(|error| error.to_string())?;
+        Ok(Self::new(store, prefix, timeout.unwrap_or(DEFAULT_TIMEOUT)))
     }
 
-    pub(super) fn read(&self, file: &str, bytes_max: u64) -> io::Result<Option<Vec<u8>>> {
-        let path = self.prefix.clone().join(file);
-        let read = self.block_on(async {
-            let found = self.store.get(&path).await?;
-            let e_tag = found.meta.e_tag.clone();
-            let version = found.meta.version.clone();
-            let bytes = if found.meta.size > bytes_max {
-                self.store.get_range(&path, 0..bytes_max).await?
-            } else {
-                found.bytes().await?
-            };
-            Ok((UpdateVersion { e_tag, version }, bytes))
-        });
-        match read {
-            Ok((version, bytes)) => {
-                self.set_precondition(file, PutMode::Update(version));
-                Ok(Some(bytes.to_vec()))
-            }
-            Err(Error::NotFound { .. }) => {
-                self.set_precondition(file, PutMode::Create);
-                Ok(None)
-            }
-            Err(error) => Err(error.into()),
+    fn new(store: Arc<dyn ObjectStore>, prefix: Path, timeout: Duration) -> Self {
+        let process = format!("{} {:?}", std::process::id(), SystemTime::now());
+        Self {
+            store,
+            prefix,
+            timeout,
+            tag: format!(".{:08x}", xxh3_64(process.as_bytes()) >> 32),
+            preconditions: Mutex::default(),
+            lacks_conditional_writes: AtomicBool::new(false),
         }
     }
 
-    fn set_precondition(&self, file: &str, next: PutMode) {
-        let mut preconditions = self
-            .preconditions
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        preconditions.insert(file.to_owned(), next);
+    pub(super) fn child(&self, name: &str) -> Self {
+        Self::new(self.store.clone(), self.path(name), self.timeout)
+    }
+
+    pub(super) fn parent(&self) -> Option<Self> {
+        Some(Self::new(
+            self.store.clone(),
+            self.prefix.parent()?,
+            self.timeout,
+        ))
+    }
+
+    fn path(&self, name: &str) -> Path {
+        self.prefix
+            .clone()
+            .join(PathPart::parse(name).unwrap_or_else(|_| name.into()))
+    }
+
+    /// Returns the names directly below the prefix. Those of further prefixes end in a slash.
+    pub(super) fn list(&self) -> io::Result<BTreeSet<String>> {
+        let list = || self.store.list_with_delimiter(Some(&self.prefix));
+        let found = block_on(self.retry_policy("LIST", &self.prefix).run(list))?;
+        let folders = found.common_prefixes.iter().filter_map(Path::filename);
+        let files = found
+            .objects
+            .iter()
+            .filter_map(|object| object.location.filename());
+        Ok(folders
+            .map(|name| format!("{name}/"))
+            .chain(files.map(str::to_owned))
+            .collect())
+    }
+
+    /// Reads up to `bytes_max` bytes of an object. An interrupted download continues where it stopped.
+    pub(super) fn read(&self, file: &str, bytes_max: u64) -> io::Result<Option<Vec<u8>>> {
+        let path = self.path(file);
+        let bytes_max = usize::try_from(bytes_max).unwrap_or(usize::MAX);
+        let (bytes, e_tag) = (Mutex::new(Vec::new()), Mutex::new(None));
+        let position = || lock(&bytes).len();
+        let policy = RetryPolicy {
+            position: &position,
+            ..self.retry_policy("GET", &path)
+        };
+        let read = block_on(policy.run(|| async {
+            let options = GetOptions {
+                range: (position() > 0).then(|| GetRange::Offset(position() as u64)),
+                if_match: lock(&e_tag).clone(),
+                ..GetOptions::default()
+            };
+            let found = self.store.get_opts(&path, options).await?;
+            let meta = found.meta.clone();
+            lock(&e_tag).clone_from(&meta.e_tag);
+            let mut chunks = found.into_stream();
+            while position() < bytes_max
+                && let Some(chunk) = chunks.try_next().await?
+            {
+                lock(&bytes).extend_from_slice(&chunk);
+            }
+            Ok(UpdateVersion {
+                e_tag: meta.e_tag,
+                version: meta.version,
+            })
+        }));
+        Ok(self.none_if_missing(file, read)?.map(|version| {
+            lock(&self.preconditions).insert(file.to_owned(), PutMode::Update(version));
+            let mut bytes = std::mem::take(&mut *lock(&bytes));
+            bytes.truncate(bytes_max);
+            bytes
+        }))
     }
 
     pub(super) fn size(&self, file: &str) -> io::Result<Option<u64>> {
-        let path = self.prefix.clone().join(file);
-        match self.block_on(async { self.store.head(&path).await }) {
-            Ok(about) => Ok(Some(about.size)),
-            Err(Error::NotFound { .. }) => {
-                self.set_precondition(file, PutMode::Create);
+        let path = self.path(file);
+        // Read one byte, because the response to a HEAD request has no body that explains an error.
+        let options = GetOptions::new().with_range(Some(0..1_u64));
+        let get = || async {
+            let found = self.store.get_opts(&path, options.clone()).await?;
+            let size = found.meta.size;
+            found.bytes().await.map(|_| size)
+        };
+        match block_on(self.retry_policy("GET", &path).run(get)) {
+            Err(error) if error.kind() == ErrorKind::UnexpectedEof => Ok(Some(0)),
+            size => self.none_if_missing(file, size),
+        }
+    }
+
+    fn none_if_missing<T>(&self, file: &str, result: io::Result<T>) -> io::Result<Option<T>> {
+        match result {
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                lock(&self.preconditions).insert(file.to_owned(), PutMode::Create);
                 Ok(None)
             }
-            Err(error) => Err(error.into()),
+            other => other.map(Some),
         }
     }
 
     pub(super) fn write(&self, file: &str, bytes: &[u8]) -> io::Result<()> {
-        let path = self.prefix.clone().join(file);
-        let bytes = Bytes::copy_from_slice(bytes);
-        let preconditions = self
-            .preconditions
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        let mode = preconditions.get(file).cloned().unwrap_or_default();
-        drop(preconditions);
-        let written = self.block_on(async {
-            let conditional = self
-                .store
-                .put_opts(&path, bytes.clone().into(), mode.into());
-            match conditional.await {
-                // Some stores do not support conditional writes.
-                Err(Error::NotImplemented { .. }) => self.store.put(&path, bytes.into()).await,
-                other => other,
-            }
-        });
-        match written {
-            Ok(put) => {
-                let e_tag = put.e_tag;
-                let version = put.version;
-                self.set_precondition(file, PutMode::Update(UpdateVersion { e_tag, version }));
+        let mode = lock(&self.preconditions).get(file).cloned();
+        let Some(mode) = mode.filter(|_| !self.lacks_conditional_writes.load(Ordering::Relaxed))
+        else {
+            return self.put(file, bytes, &PutMode::Overwrite);
+        };
+        match self.put(file, bytes, &mode) {
+            Err(error) if error.kind() == ErrorKind::Unsupported => {
+                self.put(file, bytes, &PutMode::Overwrite)?;
+                self.lacks_conditional_writes.store(true, Ordering::Relaxed);
+                print_note(
+                    "warning: without conditional writes, concurrent backups are not detected",
+                );
                 Ok(())
             }
-            Err(Error::AlreadyExists { .. } | Error::Precondition { .. }) => {
-                Err(io::Error::other("another backup is being written here"))
+            Err(error)
+                if matches!(error.kind(), ErrorKind::AlreadyExists | ErrorKind::NotFound) =>
+            {
+                // If a response was lost, the retry conflicts with our own first attempt.
+                if self.read(file, bytes.len() as u64 + 1)?.as_deref() == Some(bytes) {
+                    return Ok(());
+                }
+                Err(io::Error::other(
+                    "another backup is being written here. If none is running, the store mishandles \
+                     conditional writes; set AWS_CONDITIONAL_PUT=disabled",
+                ))
             }
-            Err(error) => Err(error.into()),
+            other => other,
         }
+    }
+
+    fn put(&self, file: &str, bytes: &[u8], mode: &PutMode) -> io::Result<()> {
+        let path = self.path(file);
+        // The library reports no progress, but its HTTP client shares the chunks that it is sending. Each
+        // attempt has its own chunks, because an abandoned connection may keep some.
+        let sending = Mutex::new(PutPayload::new());
+        let position = || {
+            let shared = lock(&sending)
+                .as_ref()
+                .iter()
+                .position(|chunk| !chunk.is_unique());
+            shared.unwrap_or(0) * UPLOAD_CHUNK_BYTES
+        };
+        let buffered_chunks = (bytes.len() / UPLOAD_CHUNK_BYTES).min(BUFFERED_CHUNKS_MAX);
+        let policy = RetryPolicy {
+            position: &position,
+            drain_time: Duration::from_secs(buffered_chunks as u64),
+            ..self.retry_policy("PUT", &path)
+        };
+        let put = block_on(policy.run(|| {
+            let payload: PutPayload = bytes
+                .chunks(UPLOAD_CHUNK_BYTES)
+                .map(Bytes::copy_from_slice)
+                .collect();
+            lock(&sending).clone_from(&payload);
+            self.store.put_opts(&path, payload, mode.clone().into())
+        }))?;
+        lock(&self.preconditions).insert(file.to_owned(), PutMode::Update(put.into()));
+        Ok(())
     }
 
     pub(super) fn remove(&self, file: &str) -> io::Result<()> {
-        let path = self.prefix.clone().join(file);
-        Ok(self.block_on(async { self.store.delete(&path).await })?)
+        let path = self.path(file);
+        lock(&self.preconditions).remove(file);
+        block_on(
+            self.retry_policy("DELETE", &path)
+                .run(|| self.store.delete(&path)),
+        )
     }
 
-    fn block_on<T: Send>(
-        &self,
-        request: impl Future<Output = object_store::Result<T>> + Send,
-    ) -> object_store::Result<T> {
-        thread::scope(|scope| {
-            let runtime = self
-                .runtime
-                .as_ref()
-                .expect("only `drop` takes the runtime");
-            let request = scope.spawn(|| runtime.block_on(request));
-            request.join().expect("a request does not panic")
-        })
+    /// Renames a small object. An interruption can leave it under both names.
+    pub(super) fn rename(&self, from: &str, to: &str) -> io::Result<()> {
+        let bytes = self.read(from, u64::MAX)?.ok_or(ErrorKind::NotFound)?;
+        self.put(to, &bytes, &PutMode::Overwrite)
+            .map_err(io::Error::other)?;
+        self.remove(from)
+    }
+
+    fn retry_policy(&self, method: &str, path: &Path) -> RetryPolicy<'static> {
+        RetryPolicy {
+            request: format!("{method} {path}"),
+            timeout: self.timeout,
+            position: &|| 0,
+            drain_time: Duration::ZERO,
+        }
     }
 }
 
-impl Drop for Objects {
-    fn drop(&mut self) {
-        // Dropping a runtime in async code panics, so shut it down without waiting.
-        if let Some(runtime) = self.runtime.take() {
-            runtime.shutdown_background();
-        }
-    }
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Runs a request in a thread of its own, because the synchronous caller may be inside another runtime.
+fn block_on<T: Send>(request: impl Future<Output = io::Result<T>> + Send) -> io::Result<T> {
+    let runtime = RUNTIME.as_ref().map_err(io::Error::other)?;
+    let ended = thread::scope(|scope| scope.spawn(|| runtime.block_on(request)).join());
+    ended.map_err(|_| io::Error::other("the request is invalid; check the provider's variables"))?
 }

@@ -1,0 +1,126 @@
+//! `quorate backup --auto`: chooses the next backup of a series.
+//!
+//! It resumes or builds on the newest backup only, whose chain `prune` always keeps.
+
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use quorate_client::Client;
+use quorate_core::cluster::buckets::DEFAULT_BUCKET;
+
+use super::{
+    folder::{BackupFolder, ReadError},
+    manifest::{Manifest, cluster_instance_id},
+    read::check_backup_files_intact,
+    restore::bucket_has_keys,
+    series::{BackupState, Series, SeriesEntry, age, name_for_time, now_ms, time_in_name},
+};
+use crate::cli::{failure::Failure, terminal::output::print_note};
+
+/// Returns the target of the next backup below `root`, which is at `path`, and its base if it needs one.
+pub(super) async fn next_backup(
+    client: &Client,
+    root: &BackupFolder,
+    path: &Path,
+    buckets: &[String],
+    full_every: Duration,
+) -> Result<(PathBuf, Option<PathBuf>), Failure> {
+    if root.keys.encrypts() && !root.keys.decrypts() {
+        print_note("warning: --auto needs --identity to continue an encrypted series");
+    }
+    root.create_directory()?;
+    let series = Series::read(root)?;
+    series.warn_of_corrupt_manifests();
+    check_same_cluster(client, &series).await?;
+    let corrupt = series
+        .corrupt
+        .iter()
+        .filter_map(|(name, _)| time_in_name(name));
+    let used = series
+        .backups
+        .iter()
+        .map(SeriesEntry::order_ms)
+        .chain(corrupt);
+    let target = path.join(name_for_time(
+        used.map(|ms| ms + 1).fold(now_ms(), u64::max),
+    ));
+    let Some(newest) = series.backups.last() else {
+        return Ok((target, None));
+    };
+    let chain = series.with_bases(newest);
+    let full = &chain[chain.len() - 1].manifest;
+    let resumes = newest.state == BackupState::Unfinished;
+    let selected = &newest.manifest.selected_buckets;
+    let same_buckets = buckets.is_empty()
+        || buckets
+            .iter()
+            .chain(selected)
+            .all(|name| buckets.contains(name) && selected.contains(name));
+    let reason = if full.since.is_some()
+        || !chain
+            .iter()
+            .skip(resumes.into())
+            .all(|backup| backup.is_complete())
+    {
+        "a file or a base of the newest backup is missing".to_owned()
+    } else if newest.manifest.recipients != root.keys.recipients() || !same_buckets {
+        "the recipients or the buckets have changed".to_owned()
+    } else if !resumes && age(&full.began).is_none_or(|age| age >= full_every) {
+        format!("the last one began at {}", full.began)
+    } else {
+        let check = |backup: &&SeriesEntry| {
+            check_backup_files_intact(
+                &backup.folder,
+                &backup.manifest,
+                "its chain cannot be continued",
+            )
+        };
+        match chain.iter().try_for_each(check) {
+            Ok(()) if resumes => return Ok((path.join(&newest.name), None)),
+            Ok(()) => return Ok((target, Some(path.join(&newest.name)))),
+            Err(ReadError::Corrupt(failure)) => failure.message,
+            Err(error) => return Err(error.into()),
+        }
+    };
+    print_note(&format!("taking a full backup, because {reason}"));
+    Ok((target, None))
+}
+
+/// Rejects the series of another cluster, so that an empty replacement cannot become the newest backup.
+async fn check_same_cluster(client: &Client, series: &Series) -> Result<(), Failure> {
+    let reject = |backup: &SeriesEntry, problem: &str| {
+        let name = backup.folder.name();
+        Err(Failure::usage(format!(
+            "{name} {problem}. Nothing was written; start a new series elsewhere"
+        )))
+    };
+    let instance = cluster_instance_id(&client.admin().bucket(DEFAULT_BUCKET).await?);
+    let cluster = Manifest::cluster_id_text(client);
+    if let Some(other) = series
+        .backups
+        .iter()
+        .find(|backup| !backup.manifest.is_from(&cluster, instance))
+    {
+        return reject(
+            other,
+            "is a backup of another cluster, or of this one before it was created again",
+        );
+    }
+    // Until its first configuration change, a cluster has only the default bucket, and no instance id.
+    if let Some(newest) = series.backups.iter().rfind(|backup| backup.is_complete())
+        && newest.manifest.cluster_instance_id().is_none()
+        && newest
+            .manifest
+            .bucket(DEFAULT_BUCKET)
+            .is_some_and(|part| part.keys > 0)
+        && !bucket_has_keys(client, DEFAULT_BUCKET).await?
+    {
+        return reject(
+            newest,
+            "may be a backup of another cluster, because all of its keys are gone",
+        );
+    }
+    Ok(())
+}

@@ -1,0 +1,165 @@
+//! `quorate backup prune`: deletes the old chains of a series.
+
+use std::{cmp::Reverse, collections::BTreeMap, path::PathBuf, time::Duration};
+
+use quorate_server::view::text_formats::parse_duration;
+use serde_json::json;
+
+use super::{
+    read::IdentityArgs,
+    series::{BackupState, Series, SeriesEntry, age, time_in_name},
+};
+use crate::cli::{
+    failure::Failure,
+    terminal::output::{Out, print_note},
+};
+
+/// The number of complete chains that are kept whatever their age, because the clock may be wrong.
+const COMPLETE_CHAINS_MIN: usize = 2;
+
+#[derive(Debug, clap::Args)]
+pub(super) struct PruneArgs {
+    /// The directory or object store URL of the series.
+    root: PathBuf,
+    /// Keep every chain that has a backup younger than this, for example 30d.
+    #[arg(long, value_name = "TIME", value_parser = parse_period)]
+    keep: Duration,
+    /// Report what would be deleted, without deleting anything.
+    #[arg(long)]
+    dry_run: bool,
+    /// Confirm the deletion.
+    #[arg(long)]
+    yes: bool,
+    #[command(flatten)]
+    keys: IdentityArgs,
+}
+
+/// Parses a duration, but requires a unit: `--keep 30` is unlikely to mean seconds.
+pub(super) fn parse_period(text: &str) -> Result<Duration, String> {
+    match text.parse::<u64>() {
+        Ok(1..) => Err(format!("add a unit, such as {text}d for days")),
+        _ => parse_duration(text),
+    }
+}
+
+impl PruneArgs {
+    pub(super) fn run(&self, timeout: Option<Duration>, out: &mut Out) -> Result<u8, Failure> {
+        let root = self.keys.locate_folder(&self.root, timeout)?;
+        let series = Series::read(&root)?;
+        check_prunable(&series)?;
+        let expired = expired_backups(&series, self.keep);
+        let (count, kept) = (expired.len(), series.backups.len() - expired.len());
+        if self.yes && !self.dry_run {
+            for (done, backup) in expired.iter().enumerate() {
+                backup
+                    .folder
+                    .delete_backup(backup.manifest.file_names())
+                    .map_err(|failure| {
+                        let progress = format!("{done} of {count} backups were deleted");
+                        Failure::new(
+                            failure.code,
+                            format!("{failure}. {progress}; repeat the command to continue"),
+                        )
+                    })?;
+            }
+            // A killed run may have left an empty directory. A new one belongs to a starting backup.
+            let oldest_ms = series.backups.first().map(SeriesEntry::order_ms);
+            for name in &series.unrecognized {
+                if time_in_name(name).is_some_and(|ms| Some(ms) < oldest_ms) {
+                    root.child(name).remove_directory_if_empty();
+                }
+            }
+        } else if !self.dry_run && count > 0 {
+            return Err(Failure::usage(format!(
+                "this would delete {count} backups and keep {kept}. Nothing was deleted; add --dry-run \
+                 to list them, or --yes to confirm"
+            )));
+        }
+        let names: Vec<_> = expired.iter().map(|backup| &backup.name).collect();
+        out.print(
+            json!({"deleted": names, "kept": kept, "dry_run": self.dry_run}),
+            || {
+                let deleted = if self.dry_run {
+                    "would be deleted"
+                } else {
+                    "deleted"
+                };
+                let lines = expired
+                    .iter()
+                    .map(|backup| format!("{} {deleted}", backup.folder.name()));
+                lines
+                    .chain([format!("ok  {count} backups {deleted}, {kept} kept")])
+                    .collect()
+            },
+        )?;
+        Ok(0)
+    }
+}
+
+/// Fails if a backup's base is unknown, or if another cluster's backups could displace those of this one.
+fn check_prunable(series: &Series) -> Result<(), Failure> {
+    let advice = "Nothing was deleted; move that backup out of the series";
+    if let Some((_, failure)) = series.corrupt.first() {
+        return Err(Failure::new(failure.code, format!("{failure}. {advice}")));
+    }
+    let mut instance = None;
+    for SeriesEntry {
+        folder, manifest, ..
+    } in &series.backups
+    {
+        let oldest = &series.backups[0];
+        // A backup that has only just begun has no buckets, from which its instance id comes.
+        let is_other_instance = !manifest.buckets.is_empty()
+            && std::mem::replace(&mut instance, manifest.cluster_instance_id())
+                .is_some_and(|earlier| instance != Some(earlier));
+        if is_other_instance || manifest.cluster != oldest.manifest.cluster {
+            let (name, oldest) = (folder.name(), oldest.folder.name());
+            return Err(Failure::usage(format!(
+                "{name} is from another cluster than {oldest}. {advice}"
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the backups to delete. Each comes before its base, so that an interruption breaks no backup.
+fn expired_backups(series: &Series, keep: Duration) -> Vec<&SeriesEntry> {
+    let mut expired = Vec::new();
+    let mut chains: BTreeMap<&str, Vec<&SeriesEntry>> = BTreeMap::new();
+    for backup in &series.backups {
+        if backup.state == BackupState::Deleting {
+            expired.push(backup);
+        } else if let Some(full) = series.with_bases(backup).pop() {
+            chains.entry(&full.manifest.id).or_default().push(backup);
+        }
+    }
+    let mut chains: Vec<_> = chains.into_values().collect();
+    chains.sort_by_key(|chain| {
+        let newest = chain.iter().max_by_key(|backup| backup.is_complete());
+        Reverse(newest.map(|backup| backup.order_ms()))
+    });
+    let is_old = |backup: &&SeriesEntry| {
+        let manifest = &backup.manifest;
+        age(manifest.ended.as_ref().unwrap_or(&manifest.began)).is_some_and(|age| age > keep)
+    };
+    let mut complete_chains = 0;
+    for mut chain in chains {
+        if complete_chains < COMPLETE_CHAINS_MIN || !chain.iter().all(is_old) {
+            complete_chains += usize::from(chain.iter().any(|backup| backup.is_complete()));
+        } else if chain
+            .iter()
+            .any(|backup| backup.state == BackupState::Unfinished)
+            || chain.iter().all(|backup| backup.manifest.since.is_some())
+        {
+            print_note(&format!(
+                "warning: keeping the old chain of {}, which has an unfinished backup or no full one; \
+                 delete it by hand if it is not needed",
+                chain[0].folder.name()
+            ));
+        } else {
+            chain.sort_by_cached_key(|backup| series.with_bases(backup).len());
+            expired.extend(chain.into_iter().rev());
+        }
+    }
+    expired
+}

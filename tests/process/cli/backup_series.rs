@@ -1,0 +1,218 @@
+//! Series of backups in directories: `backup --auto`, `backup list`, `backup prune` and `restore --before`.
+
+use std::{collections::BTreeMap, fs, os::unix::fs::symlink, path::PathBuf};
+
+use quorate_harness::{DevCluster, cli_output::export, parse_output, spawn, words};
+use serde_json::{Value, json};
+
+const FULL: &str = "--full-every 0s";
+const PRUNE: &str = "backup prune root --keep 0s --yes";
+
+/// Takes the next backup of the series `root`, and returns its directory.
+fn back_up(dev: &DevCluster, options: &str) -> PathBuf {
+    let done = dev.ok(&words(format!("backup root --auto {options}").trim()));
+    dev.dir.path().join(done.json["target"].as_str().unwrap())
+}
+
+/// Returns one field of each backup in the series, or an empty string for null.
+fn listed(dev: &DevCluster, field: &str) -> Vec<String> {
+    let list = dev.run(&words("backup list root")).json;
+    let backups = list["backups"].as_array().unwrap().iter();
+    backups
+        .map(|backup| backup[field].as_str().unwrap_or_default().to_owned())
+        .collect()
+}
+
+fn edit_manifest(file: PathBuf, change: impl FnOnce(&mut Value)) {
+    let mut manifest: Value = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
+    manifest["checksum"].take();
+    change(&mut manifest);
+    fs::write(file, manifest.to_string()).unwrap();
+}
+
+fn cluster_with_key() -> DevCluster {
+    let dev = DevCluster::with_nodes(1);
+    dev.ok(&words("put default k v"));
+    dev
+}
+
+#[test]
+fn auto_backup_resumes_extends_or_replaces_newest_chain() {
+    let dev = cluster_with_key();
+    let full = back_up(&dev, "");
+    let next = back_up(&dev, "");
+    fs::rename(next.join("backup.json"), next.join("unfinished.json")).unwrap();
+    assert_eq!(listed(&dev, "state"), ["complete", "unfinished"]);
+    assert_eq!(back_up(&dev, FULL), next);
+    fs::remove_file(full.join("default.1.jsonl.gz")).unwrap();
+    assert_eq!(listed(&dev, "state"), ["broken", "broken"]);
+    dev.fails(3, "not_found", &words("restore root --as copy"));
+    fs::write(back_up(&dev, "").join("default.1.keys.gz"), "").unwrap();
+    // A backup from a clock that ran ahead must not stay the newest.
+    let future = back_up(&dev, "");
+    edit_manifest(future.join("backup.json"), |manifest| {
+        manifest["began"] = json!("2999-01-01T00:00:00Z")
+    });
+    fs::rename(&future, future.with_file_name("2999-01-01T00-00-00.000Z")).unwrap();
+    back_up(&dev, "");
+    back_up(&dev, "");
+    let names = listed(&dev, "name");
+    assert_eq!(listed(&dev, "base"), ["", &names[0], "", "", "", &names[4]]);
+}
+
+#[test]
+fn auto_backup_rejects_other_cluster_and_invalid_targets() {
+    let dev = cluster_with_key();
+    let first = back_up(&dev, "");
+    dev.ok(&words("backup single"));
+    for line in [
+        "backup single --auto",
+        "backup root",
+        "backup missing/b",
+        "backup missing/root --auto",
+        "backup s3:bucket",
+        "backup b --full-every 1d",
+        "backup prune root --keep 30 --yes",
+        "restore root --before yesterday",
+    ] {
+        dev.fails(2, "invalid_argument", &words(line));
+    }
+    let auto = words("backup root --auto");
+    dev.ok(&words("delete default k"));
+    dev.fails(2, "invalid_argument", &auto);
+    dev.ok(&words("put default k v"));
+    dev.ok(&words("bucket create more"));
+    back_up(&dev, FULL);
+    let file = first.join("backup.json");
+    let original = fs::read(&file).unwrap();
+    for (field, value) in [
+        ("/cluster", json!("other")),
+        ("/buckets/0/settings/version_bound/incarnation", json!(7)),
+    ] {
+        edit_manifest(file.clone(), |manifest| {
+            *manifest.pointer_mut(field).unwrap() = value
+        });
+        dev.fails(2, "invalid_argument", &auto);
+        dev.fails(2, "invalid_argument", &words(PRUNE));
+        fs::write(&file, &original).unwrap();
+    }
+    assert_eq!(listed(&dev, "name").len(), 2);
+}
+
+#[test]
+fn prune_keeps_two_complete_chains_unfinished_backups_and_unknown_files() {
+    let dev = cluster_with_key();
+    let all = [FULL, "", FULL, "", FULL, FULL, FULL].map(|options| back_up(&dev, options));
+    let names = listed(&dev, "name");
+    fs::write(all[0].join("notes"), "").unwrap();
+    fs::rename(all[3].join("backup.json"), all[3].join("unfinished.json")).unwrap();
+    fs::remove_file(all[6].join("default.1.keys.gz")).unwrap();
+    dev.ok(&words("backup outside"));
+    symlink("../outside", all[0].with_file_name("link")).unwrap();
+    // The chain's newest backup counts, not its base.
+    edit_manifest(all[0].join("backup.json"), |manifest| {
+        manifest["ended"] = json!("2001-01-01T00:00:00Z")
+    });
+    dev.ok(&words("backup prune root --keep 1d --yes"));
+    dev.fails(2, "invalid_argument", &words("backup prune root --keep 0s"));
+    let preview = dev.ok(&words(&format!("{PRUNE} --dry-run"))).json;
+    assert_eq!(preview["deleted"], json!([names[1], names[0]]));
+    fs::write(all[3].join("backup.json"), "{").unwrap();
+    dev.fails(1, "internal", &words(PRUNE));
+    fs::remove_file(all[3].join("backup.json")).unwrap();
+    assert_eq!(listed(&dev, "name"), names);
+
+    // A file that cannot be removed interrupts the deletion.
+    let obstacle = all[0].join("default.1.keys.gz");
+    fs::remove_file(&obstacle).unwrap();
+    fs::create_dir(&obstacle).unwrap();
+    dev.fails(1, "internal", &words(PRUNE));
+    assert_eq!(listed(&dev, "state")[0], "deleting");
+    dev.fails(3, "not_found", &["restore", all[0].to_str().unwrap()]);
+    fs::remove_dir(obstacle).unwrap();
+    dev.ok(&words("backup prune root --keep 1d --yes"));
+    assert_eq!(listed(&dev, "name"), names[2..]);
+    assert_eq!(fs::read_dir(&all[0]).unwrap().count(), 1);
+    assert!(!all[1].exists());
+}
+
+#[test]
+fn restore_before_selects_by_end_time_and_stops_at_corrupt_manifest() {
+    let dev = cluster_with_key();
+    let first = back_up(&dev, "");
+    dev.ok(&words("put default later v"));
+    let second = back_up(&dev, "");
+    edit_manifest(first.join("backup.json"), |manifest| {
+        manifest["ended"] = json!("2001-01-01T12:00:00Z")
+    });
+    let restore = |time| dev.run(&["restore", "root", "--dry-run", "--before", time]);
+    assert_eq!(restore("2001-01-01T13:00:00+01:00").exit, 3);
+    assert_eq!(restore("2001-01-01T13:00:01+01:00").json["keys"], 1);
+    assert_eq!(dev.ok(&words("restore root --as copy")).json["keys"], 2);
+    fs::write(second.join("backup.json"), "{").unwrap();
+    dev.fails(1, "internal", &words("restore root --as stale"));
+    back_up(&dev, "");
+    assert_eq!(dev.ok(&words("backup verify root")).json["keys"], 2);
+}
+
+#[test]
+fn unreadable_file_is_not_corrupt_and_restores_no_stale_values() {
+    let dev = cluster_with_key();
+    back_up(&dev, "");
+    dev.ok(&words("put default k newer"));
+    // A name that is too long causes an I/O error even for root.
+    edit_manifest(back_up(&dev, "").join("backup.json"), |manifest| {
+        manifest["buckets"][0]["files"][0]["name"] = json!("x".repeat(300));
+    });
+    let name = &listed(&dev, "name")[1];
+    for command in ["backup verify", "restore --as copy", "backup next --since"] {
+        let failed = dev.fails(1, "internal", &words(&format!("{command} root/{name}")));
+        assert!(!failed.json.to_string().contains("corrupt"));
+    }
+    assert!(export(&dev, "copy").is_empty());
+}
+
+#[test]
+fn restore_into_other_cluster_warns_of_fencing_tokens_and_accepts_floor() {
+    let [old, new] = [1, 1].map(DevCluster::with_nodes);
+    old.ok(&words("bucket create locks --mode strong"));
+    let backup = back_up(&old, "");
+    let warns = |dev: &DevCluster, option| {
+        let output = dev.output(&["restore", backup.to_str().unwrap(), option]);
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8_lossy(&output.stderr).contains("--version-floor")
+    };
+    assert!(!warns(&old, "--merge"));
+    assert!(warns(&new, "--merge"));
+    assert!(!warns(&new, "--version-floor=4000000000000000"));
+    assert!(new.ok(&words("put locks k v")).json["version"].as_u64() > Some(4_000_000_000_000_000));
+}
+
+#[test]
+#[ignore = "second tier"]
+fn series_of_30_backups_with_concurrent_pruning_restores_exactly() {
+    let dev = cluster_with_key();
+    let mut expected = BTreeMap::new();
+    fs::create_dir(dev.dir.path().join("root")).unwrap();
+    for round in 0..30 {
+        dev.ok(&words(&format!("put default k{} {round}", round % 7)));
+        dev.ok(&words(&format!("put default new{round} v")));
+        if round % 2 == 1 {
+            dev.ok(&words(&format!("delete default new{}", round / 2)));
+        }
+        let prune = spawn(&mut dev.command(&words(PRUNE)));
+        let backup = back_up(&dev, if round % 4 == 0 { FULL } else { "" });
+        expected.insert(backup, export(&dev, "default"));
+        assert_eq!(parse_output(&prune.wait_with_output().unwrap()).exit, 0);
+        if round % 4 != 1 {
+            continue;
+        }
+        expected.retain(|backup, _| backup.exists());
+        assert_eq!(expected.len(), 6.min(round + 1));
+        for (backup, keys) in &expected {
+            dev.ok(&["restore", backup.to_str().unwrap(), "--as", "copy"]);
+            assert_eq!(&export(&dev, "copy"), keys);
+            dev.ok(&words("bucket drop copy --yes"));
+        }
+    }
+}
