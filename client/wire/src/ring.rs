@@ -113,7 +113,7 @@ pub struct PlanMove {
     pub from: String,
     /// The new owner.
     pub to: String,
-    /// The estimated size of the moved replica in bytes.
+    /// The estimated size of the moved replica in bytes; zero if unknown.
     pub bytes: u64,
 }
 

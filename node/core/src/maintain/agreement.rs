@@ -22,6 +22,7 @@ mod paxos;
 mod paxos_driver;
 pub(crate) mod ring_change_staging;
 pub(crate) mod ring_commands;
+mod ring_plan_capacity;
 mod ring_plan_warnings;
 pub(crate) mod ring_status;
 mod staged_changes_broadcast;

@@ -193,7 +193,8 @@ pub struct PlanView<'a> {
     digest: &'a str,
     partitions: u32,
     moves: &'a [PlanMove],
-    bytes: u64,
+    /// The estimated size of all moves; null if unknown.
+    bytes: Option<u64>,
     nodes: Vec<PlanNodeView<'a>>,
     balance_before: f64,
     balance_after: f64,
@@ -239,7 +240,7 @@ impl<'a> PlanView<'a> {
             digest: &plan.digest,
             partitions: plan.partitions,
             moves: &plan.moves,
-            bytes: plan.moves.iter().map(|step| step.bytes).sum(),
+            bytes: bytes_to_move(plan),
             nodes: nodes.collect(),
             balance_before: ppm_to_fraction(plan.balance_before_ppm),
             balance_after: ppm_to_fraction(plan.balance_after_ppm),
@@ -251,6 +252,14 @@ impl<'a> PlanView<'a> {
             commit: &plan.commit,
         }
     }
+}
+
+/// Returns the estimated size of a plan's moves. `None` if the size of any move is unknown.
+pub fn bytes_to_move(plan: &RingPlan) -> Option<u64> {
+    let moves = plan.moves.iter();
+    moves
+        .map(|step| (step.bytes != 0).then_some(step.bytes))
+        .sum()
 }
 
 /// Converts millionths to a fraction.

@@ -11,7 +11,7 @@ use quorate_client::{Client, raw};
 use quorate_ring::SiteCounts;
 use quorate_server::view::{
     health::{is_ring_change_complete, ring_change_stall_reasons, ring_change_wait_reason},
-    ring::{PlanView, TransfersView, ppm_to_fraction},
+    ring::{PlanView, TransfersView, bytes_to_move, ppm_to_fraction},
     text_formats::{format_progress, format_size},
 };
 use quorate_wire::{Limit, RingPlan, RingRequest, RingStatus, StagedChange};
@@ -197,11 +197,13 @@ fn plan_lines(plan: &RingPlan) -> Vec<String> {
         ]
     });
     lines.extend(table(columns, rows));
-    let bytes: u64 = plan.moves.iter().map(|step| step.bytes).sum();
+    let size = bytes_to_move(plan).map_or_else(
+        || "of unknown size".to_owned(),
+        |bytes| format!("about {}", format_size(bytes)),
+    );
     lines.push(format!(
-        "{} replicas move, about {}; {:.1}% of all replicas (the minimum possible is {:.1}%)",
+        "{} replicas move, {size}; {:.1}% of all replicas (the minimum possible is {:.1}%)",
         plan.moves.len(),
-        format_size(bytes),
         ppm_to_fraction(plan.moved_share_ppm) * 100.0,
         ppm_to_fraction(plan.minimum_share_ppm) * 100.0,
     ));

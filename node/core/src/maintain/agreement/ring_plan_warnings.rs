@@ -29,18 +29,26 @@ pub(super) struct PlanWarningInputs<'a> {
     pub(super) name: &'a dyn Fn(NodeId) -> String,
 }
 
-/// Estimates the bytes of one replica of a partition, from the disk usage that its holder reported.
+/// Estimates the bytes of one replica of a partition, from the disk usage that its holder reported. Zero
+/// means unknown.
+///
+/// Keys are hashed, so all partitions have about the same size. If the holder has not reported, for example
+/// because it is dead, another member of its site provides the estimate.
 pub(super) fn estimate_partition_bytes(
     plan: &ChangePlan,
     reports: &LiteMap<NodeId, RingChangeProgress>,
     holder: NodeId,
 ) -> u64 {
-    let disk = reports.get(&holder).map_or(0, |report| report.disk_bytes);
-    let partitions = plan
-        .replicas_per_node
-        .get(&holder)
-        .map_or(0, |partitions| partitions.0);
-    disk / partitions.max(1)
+    let reported_by = |node: NodeId| {
+        let disk = reports.get(&node)?.disk_bytes;
+        let (replicas, _) = *plan.replicas_per_node.get(&node)?;
+        (disk != 0 && replicas != 0).then(|| disk.div_ceil(replicas))
+    };
+    let from_peers = || {
+        let peers = plan.old.members_in_site(&plan.old.member(holder)?.site);
+        peers.filter_map(|peer| reported_by(peer.id)).max()
+    };
+    reported_by(holder).or_else(from_peers).unwrap_or(0)
 }
 
 /// Names the kinds of request that fail in this bucket without a write quorum.

@@ -2,10 +2,16 @@
 
 use litemap::LiteMap;
 use quorate_ring::{Change, ChangePlan, NodeId, Phase, ReplicaMove, StagedChanges};
-use quorate_wire::{BucketInfo, PlanMove, PlanNode, RingPlan, RingStatus, TransferRow};
+use quorate_wire::{
+    BucketInfo, ConditionKind, PlanMove, PlanNode, RingPlan, RingStatus, TransferRow,
+};
 
-use super::ring_plan_warnings::{
-    PlanWarningInputs, describe_quorum_changes, describe_site_loss_impact, estimate_partition_bytes,
+use super::{
+    ring_plan_capacity::{missing_zone_warnings, unrelieved_node_warnings},
+    ring_plan_warnings::{
+        PlanWarningInputs, describe_quorum_changes, describe_site_loss_impact,
+        estimate_partition_bytes,
+    },
 };
 use crate::{
     cluster::is_ring_member,
@@ -174,6 +180,9 @@ fn plan_warnings(
         plan_warnings.health_warning(node, cx.cluster.ring_change_blocker(node)?)
     }));
     warnings.extend(plan_warnings.warnings());
+    let is_full = |node| cx.cluster.ring_change_blocker(node) == Some(ConditionKind::DiskFull);
+    warnings.extend(unrelieved_node_warnings(plan, &is_full));
+    warnings.extend(missing_zone_warnings(plan));
     warnings
 }
 

@@ -101,6 +101,7 @@ function staged(view, { staged }, plan) {
       el("td", {}, node.out ? `−${node.out}` : "·"),
     ),
   );
+  const size = plan.bytes === null ? "size unknown" : bytes(plan.bytes);
   const fact = (name, value) => el("div", {}, el("dt", {}, name), el("dd", {}, value));
   return [
     list,
@@ -111,7 +112,7 @@ function staged(view, { staged }, plan) {
       el(
         "dl",
         { class: "facts" },
-        fact("replicas to move", `${plural(plan.moves.length, "replica")}, ${bytes(plan.bytes)}`),
+        fact("replicas to move", `${plural(plan.moves.length, "replica")}, ${size}`),
         fact(
           "share of all replicas",
           `${percent(plan.moved_share)} (minimum ${percent(plan.minimum_share)})`,

@@ -1,0 +1,171 @@
+//! Warns about plans that do not add the capacity that an operator probably expects.
+//!
+//! Spreading replicas across zones takes precedence over weights. With as many zones as replicas, each zone
+//! holds a copy of all data, and only the nodes of the same zone can relieve each other.
+
+use std::collections::BTreeSet;
+
+use quorate_ring::{ChangePlan, Member, NodeId};
+
+/// The zone of a node whose configuration names none.
+const DEFAULT_ZONE: &str = "default";
+const LISTED_NAMES_MAX: usize = 12;
+
+/// Warns about each node that joins without a zone, in a site that has zones.
+pub(super) fn missing_zone_warnings(plan: &ChangePlan) -> Vec<String> {
+    let members = plan.ring.members().iter();
+    let joining =
+        members.filter(|new| new.zone == DEFAULT_ZONE && plan.old.member(new.id).is_none());
+    let warning = |Member { name, site, .. }: &Member| {
+        let peers = plan.ring.members_in_site(site);
+        let mut zones: BTreeSet<&str> = peers.map(|peer| peer.zone.as_str()).collect();
+        zones.remove(DEFAULT_ZONE);
+        (!zones.is_empty()).then(|| {
+            format!(
+                "{name} has no zone, but other members have one ({}). The zone \"{DEFAULT_ZONE}\" counts \
+                 as a separate failure domain, so two replicas of a key may fail together. To correct \
+                 this: quorate ring stage join {name} --zone ZONE",
+                Vec::from_iter(zones).join(", ")
+            )
+        })
+    };
+    joining.filter_map(warning).collect()
+}
+
+/// Warns if a plan adds nodes or changes weights, but takes no data from the fullest nodes of a site.
+pub(super) fn unrelieved_node_warnings(
+    plan: &ChangePlan,
+    is_disk_full: &dyn Fn(NodeId) -> bool,
+) -> Vec<String> {
+    let sites = plan.old.sites();
+    sites
+        .filter_map(|site| unrelieved_in_site(plan, site, is_disk_full))
+        .collect()
+}
+
+fn unrelieved_in_site(
+    plan: &ChangePlan,
+    site: &str,
+    is_disk_full: &dyn Fn(NodeId) -> bool,
+) -> Option<String> {
+    let old = || plan.old.members_in_site(site);
+    let new = || plan.ring.members_in_site(site);
+    let replicas = |member: &Member| {
+        plan.replicas_per_node
+            .get(&member.id)
+            .copied()
+            .unwrap_or_default()
+    };
+    let before = |member: &Member| replicas(member).0;
+    let after = |member: &Member| replicas(member).1;
+    let new_weight = |member: &Member| {
+        plan.ring
+            .member(member.id)
+            .map_or(member.weight, |new| new.weight)
+    };
+    if new().count() <= old().count() && old().all(|member| new_weight(member) == member.weight) {
+        return None;
+    }
+    let partitions = u64::from(plan.ring.partitions().count());
+    let has_zones = new().zip(new().skip(1)).any(|(a, b)| a.zone != b.zone);
+    let zone_holds_all = |member: &Member| {
+        let zone = new().filter(|peer| peer.zone == member.zone);
+        has_zones && zone.map(after).sum::<u64>() >= partitions
+    };
+    let is_unrelieved = |member: &Member| 0 < before(member) && before(member) <= after(member);
+    let mut stuck: Vec<&Member> = old().filter(|member| is_disk_full(member.id)).collect();
+    if stuck.is_empty() {
+        // A ring that gains replicas grows for redundancy, not for capacity.
+        if old().map(before).sum::<u64>() < new().map(after).sum::<u64>() {
+            return None;
+        }
+        // Weights stand for disk sizes. Shares that differ only by rounding count as equal.
+        let is_fuller = |a: &Member, b: &Member| {
+            before(a) * u64::from(b.weight) > (before(b) + 1) * u64::from(a.weight)
+        };
+        stuck.extend(old().filter(|member| !old().any(|other| is_fuller(other, member))));
+        // The operator wants a node with a raised weight to receive data.
+        stuck.retain(|member| {
+            new_weight(member) <= member.weight || after(member) == before(member)
+        });
+        // A small change to a large ring cannot touch every node, which deserves no warning.
+        if !stuck.iter().copied().all(is_unrelieved) {
+            stuck.retain(|member| zone_holds_all(member));
+        }
+    }
+    stuck.retain(|member| is_unrelieved(member));
+    stuck.sort_by(|a, b| a.name.cmp(&b.name));
+    let first = *stuck.first()?;
+    let remedy = if new().all(|member| after(member) >= partitions) {
+        "Every node holds all data, whatever its weight: add nodes, or enlarge the disks".to_owned()
+    } else if zone_holds_all(first) {
+        let zones: BTreeSet<&str> = stuck.iter().map(|member| member.zone.as_str()).collect();
+        format!(
+            "A zone that holds a replica of every key can divide it only among its own nodes: add a node \
+             to zone {}, or enlarge the disks",
+            Vec::from_iter(zones).join(" and to zone ")
+        )
+    } else {
+        "Add nodes to the same zone, or raise the weights of the other nodes".to_owned()
+    };
+    let names = stuck.iter().take(LISTED_NAMES_MAX);
+    let names: Vec<&str> = names.map(|member| member.name.as_str()).collect();
+    let plural = if names.len() == 1 { "" } else { "s" };
+    Some(format!(
+        "this change does not relieve the fullest node{plural}: {}. {remedy}",
+        names.join(", ")
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_ring::{Change, ClusterConfig, PartitionCount, Placement, Ring, StagedChanges};
+
+    use super::*;
+
+    /// Plans the join of n9 to a ring with one node for each letter of `zones`.
+    fn plan_join(zones: &str, zone: &str) -> ChangePlan {
+        let member = |(at, zone): (u8, &str)| {
+            Member::new(&format!("n{at}"), "127.0.0.1:1", zone, 1).unwrap()
+        };
+        let members = (1..).zip(zones.split(' ')).map(member).collect();
+        let ring = Ring::initial(members, PartitionCount::new(64).unwrap(), 1, 3).unwrap();
+        let config = ClusterConfig::initial(ring);
+        let mut staged = StagedChanges::new(config.epoch);
+        staged.stage(NodeId::from_name("n1"), Change::Join(member((9, zone))));
+        ChangePlan::new(&config, &staged, Placement::new(3)).unwrap()
+    }
+
+    #[test]
+    fn plan_warns_only_if_fullest_nodes_keep_their_data() {
+        let warning =
+            |zones, zone| unrelieved_node_warnings(&plan_join(zones, zone), &|_| false).concat();
+        assert!(warning("a a b b c", "a").contains("fullest node: n5."));
+        assert!(warning("a b c", "a").contains("add a node to zone b and to zone c"));
+        for (zones, zone) in [
+            ("a a b b c", "c"),
+            ("a a a", "a"),
+            ("a b", "c"),
+            ("a b c", "d"),
+        ] {
+            assert_eq!(warning(zones, zone), "", "{zones} + {zone}");
+        }
+    }
+
+    #[test]
+    fn node_with_full_disk_counts_as_fullest() {
+        let is_full = |node| node == NodeId::from_name("n1");
+        let warning =
+            |zone| unrelieved_node_warnings(&plan_join("a a b b c", zone), &is_full).concat();
+        assert!(warning("c").contains("fullest node: n1."));
+        assert_eq!(warning("a"), "");
+    }
+
+    #[test]
+    fn plan_warns_about_missing_zone_only_in_cluster_with_zones() {
+        let count = |zones, zone| missing_zone_warnings(&plan_join(zones, zone)).len();
+        assert_eq!(count("a b c", "default"), 1);
+        assert_eq!(count("a b c", "a"), 0);
+        assert_eq!(count("default default", "default"), 0);
+    }
+}
