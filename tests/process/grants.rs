@@ -82,7 +82,7 @@ fn scoped_user_sees_only_granted_buckets_until_grant_is_narrowed() {
     std::fs::write(dev.path("two.pem"), two.concat()).unwrap();
     for bad in [
         "revoke 5f0c1e9a7b3d2c48",
-        &format!("revoke {token}"),
+        &format!("revoke {}", &token[..80]),
         "revoke --cert quorate-dev/two.pem",
         "grant shop --read a*b",
         "grant a/b",
@@ -90,6 +90,11 @@ fn scoped_user_sees_only_granted_buckets_until_grant_is_narrowed() {
         "revoke --cert quorate-dev/ca/ca.pem",
     ] {
         dev.fails(2, "invalid_argument", &words(&format!("access {bad}")));
+    }
+    for (command, status) in [("revoke", 401), ("reinstate", 200)] {
+        let output = dev.ok(&["access", command, &token]).json.to_string();
+        assert!(!output.contains(&token), "{output}");
+        assert_eq!(http.get("/v1/buckets", &[]).status, status);
     }
     dev.ok(&words("access revoke shop"));
     dev.fails(6, "conflict", &words("access grant shop --read shop"));

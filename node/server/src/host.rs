@@ -466,6 +466,12 @@ impl Host {
                     inner.reads_in_flight += 1;
                     inner.queued_reads.push(read);
                 }
+                // The members ignore a node until its join is staged, which is not a network fault.
+                NodeOutput::Event(Event::PeerUnreachable { .. } | Event::Membership(_))
+                    if inner
+                        .node
+                        .view()
+                        .awaits_join_approval(NodeId::from_name(&self.name)) => {}
                 NodeOutput::Event(event) => {
                     inner.ring_changed |=
                         matches!(event, Event::RingChanged { .. } | Event::MemberMoved { .. });

@@ -13,7 +13,6 @@ mod status;
 use std::time::Duration;
 
 use quorate_client::Client;
-use quorate_wire::RingRequest;
 
 use crate::cli::{
     failure::Failure, help_examples::examples, maintenance::repair, terminal::output::Out,
@@ -151,8 +150,8 @@ impl RingCommand {
             Self::Stage(stage) => stage.run(client, out).await,
             Self::Plan => ring_change::show_plan(client, out).await,
             Self::Commit(commit) => commit.run(client, out).await,
-            Self::Unstage => ring_change::unstage_or_abort(client, RingRequest::Unstage, out).await,
-            Self::Abort => ring_change::unstage_or_abort(client, RingRequest::Abort, out).await,
+            Self::Unstage => ring_change::unstage(client, out).await,
+            Self::Abort => ring_change::abort(client, out).await,
             Self::Transfers(transfers) => transfers.run(client, out).await,
             Self::TransferShare { percent } => {
                 ring_change::run_transfer_share(client, *percent, out).await

@@ -62,7 +62,8 @@ impl Cluster {
             NodeCondition::critical(ConditionKind::Removed, message)
         } else {
             let message = format!(
-                "{name} will not serve requests until you run: quorate ring stage join {name}"
+                "the members close the connections of an unadmitted node; {name} will not serve requests \
+                 until you run: quorate ring stage join {name}"
             );
             NodeCondition::critical(ConditionKind::NotAdmitted, message)
         })

@@ -111,6 +111,14 @@ impl SigningKey {
     }
 }
 
+/// Returns the id of a token without verifying its signature. `None` if the token is malformed.
+pub fn unverified_token_id(token: &str) -> Option<CredentialId> {
+    let bytes = URL_SAFE_NO_PAD.decode(token.strip_prefix(PREFIX)?).ok()?;
+    let (claims, _) = bytes.split_last_chunk::<{ SIGNATURE_BYTES + 8 }>()?;
+    let id = claims.get(2..)?.first_chunk()?;
+    Some(CredentialId::Token(u64::from_le_bytes(*id)))
+}
+
 fn encode_token_text(key: &[u8; 32], signed: &[u8]) -> String {
     let tagged = [signed, &keyed_hash_of_token(key, signed).to_le_bytes()].concat();
     format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(tagged))

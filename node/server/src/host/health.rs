@@ -201,8 +201,9 @@ fn check_public_certificate(
     (address.advertised().is_some() && !certificate_covers_host(&certificate.der, host)).then(|| {
         let message = format!(
             "the certificate of {name} does not cover its address {host}, so HTTPS and Redis TLS \
-             clients reject it there: issue a new one (quorate tls node --name {name} --host \
-             {host}), then send the node SIGHUP"
+             clients reject it there: set http and redis in node.toml to an address that it covers, or \
+             issue a new one (quorate tls node --name {name} --host {host}, plus a --host for each current \
+             address) and send the node SIGHUP"
         );
         NodeCondition::warning(ConditionKind::CertificateMismatch, message)
     })

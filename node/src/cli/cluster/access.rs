@@ -72,8 +72,9 @@ pub(crate) enum AccessCommand {
 #[derive(Debug, clap::Args)]
 #[group(required = true, multiple = false)]
 pub(crate) struct RevocationTargetArgs {
-    /// The user to revoke. This covers all tokens and certificates with that name, including future
+    /// A token, or a user. A user covers all tokens and certificates with that name, including future
     /// ones.
+    #[arg(value_name = "NAME|TOKEN")]
     name: Option<String>,
     /// One token or certificate, by the id that `tls token` and `access list` show.
     #[arg(long)]
@@ -85,13 +86,15 @@ pub(crate) struct RevocationTargetArgs {
 
 impl RevocationTargetArgs {
     fn revocation_target(&self) -> Result<Subject, Failure> {
-        if self.name.as_ref().is_some_and(|name| {
-            name.trim().starts_with(bearer_token::PREFIX) && name.len() > TOKEN_BYTES_MIN
-        }) {
-            return Err(Failure::usage(
-                "expected a user name, but got a token; nothing was changed. Specify the name of \
-                 the token's user, or the token's id with --id",
-            ));
+        let name = self.name.as_deref().unwrap_or_default().trim();
+        if name.starts_with(bearer_token::PREFIX) && name.len() > TOKEN_BYTES_MIN {
+            let id = bearer_token::unverified_token_id(name);
+            return id.map(Subject::Credential).ok_or_else(|| {
+                Failure::usage(
+                    "the token is incomplete or malformed; nothing was changed. Specify the whole \
+                     token, its id with --id, or the name of its user",
+                )
+            });
         }
         Ok(match (&self.cert, self.id) {
             (Some(file), _) => Subject::Credential(read_certificate_id(file)?),
@@ -246,7 +249,8 @@ impl AccessCommand {
         {
             Box::pin(unknown_user_warning(client, name, *even_own)).await?
         } else if let Self::Revoke { subject, .. } = self
-            && let Some(id) = subject.id
+            && subject.cert.is_none()
+            && let Subject::Credential(id) = subject.revocation_target()?
         {
             Box::pin(unknown_credential_warning(client, id)).await
         } else if let AccessChange::Reinstate(subject) = &change {

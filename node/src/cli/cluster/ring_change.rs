@@ -274,13 +274,25 @@ impl CommitArgs {
     }
 }
 
-/// Runs `ring unstage` or `ring abort`.
-pub(crate) async fn unstage_or_abort(
-    client: &Client,
-    request: RingRequest,
-    out: &mut Out,
-) -> Result<(), Failure> {
-    let status = raw::change_ring(client, request).await?;
+/// Runs `ring unstage`.
+pub(crate) async fn unstage(client: &Client, out: &mut Out) -> Result<(), Failure> {
+    let discarded = client.admin().transfers().await?.staged;
+    let status = raw::change_ring(client, RingRequest::Unstage).await?;
+    let mut json = ring_state_json(&status);
+    json["discarded"] = json!(discarded);
+    out.print(json, || {
+        if discarded.is_empty() {
+            return vec!["nothing was staged".to_owned()];
+        }
+        let mut lines = vec!["discarded".to_owned()];
+        lines.extend(discarded.iter().map(|change| format!("  {change}")));
+        lines
+    })
+}
+
+/// Runs `ring abort`.
+pub(crate) async fn abort(client: &Client, out: &mut Out) -> Result<(), Failure> {
+    let status = raw::change_ring(client, RingRequest::Abort).await?;
     out.print(ring_state_json(&status), || vec![ring_state_line(&status)])
 }
 
@@ -295,12 +307,13 @@ fn transfer_progress_lines(status: &RingStatus) -> Vec<String> {
         LeftIfUsed("PROGRESS"),
     ];
     let rows = status.transfers.iter().map(|row| {
+        let reported = |text| if row.adopted { text } else { "-".to_owned() };
         [
             row.node.clone(),
             if row.up { "up" } else { "down" }.to_owned(),
             if row.adopted { "adopted" } else { "waiting" }.to_owned(),
-            format!("{} of {}", row.done, row.total),
-            format_size(row.bytes),
+            reported(format!("{} of {}", row.done, row.total)),
+            reported(format_size(row.bytes)),
             if row.clean {
                 "nothing"
             } else {

@@ -59,7 +59,7 @@ fn replica_sync_table(reply: &RepairReport) -> Vec<String> {
     ];
     let rows = reply.pairs.iter().map(|pair| {
         let agreed = pair.agreed_ms_ago.map_or_else(
-            || "never".to_owned(),
+            || "unknown".to_owned(),
             |ms| format!("{}.{} s ago", ms / 1_000, ms % 1_000 / 100),
         );
         [

@@ -326,7 +326,12 @@ impl Scrub {
 
     /// The rate and the time left, if a pass is in progress.
     pub(crate) fn job_progress(&self, now: Instant) -> Option<JobProgress> {
-        self.pass.map(|_| self.meter.progress(now))
+        let mut progress = self.pass.map(|_| self.meter.progress(now))?;
+        // A background pass pauses between pages, so its recent rate does not predict its end.
+        if self.requested_seq <= self.completed_seq {
+            progress.seconds_left = None;
+        }
+        Some(progress)
     }
 
     /// The progress of the current or last pass.
