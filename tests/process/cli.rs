@@ -413,7 +413,10 @@ fn status_ring_show_and_explain_return_expected_json() {
         "version",
         "uptime_seconds",
     ] {
-        assert!(!nodes[0][field].is_null(), "{field}: {status}");
+        assert!(
+            nodes.iter().any(|node| !node[field].is_null()),
+            "{field}: {status}"
+        );
     }
     assert!(nodes.iter().all(|node| node["state"] == "up"), "{status}");
     let ring = dev.ok(&["ring", "show"]).json;

@@ -11,6 +11,10 @@ string_enum! {
         DiskHanging = "disk_hanging",
         /// Less space is free than `disk_free_min`.
         DiskFull = "disk_full",
+        /// The disk will be full before the node's data has grown by a quarter.
+        DiskLow = "disk_low",
+        /// The node's hints have reached four fifths of their limit.
+        HintsNearLimit = "hints_near_limit",
         /// Writes have waited unusually long for the storage engine's compactions.
         WriteStall = "write_stall",
         /// The node's data is near or above the size that its storage engine handles well.
@@ -52,6 +56,8 @@ impl ConditionKind {
         match self {
             Self::DiskHanging => "the disk hangs",
             Self::DiskFull => "the disk is nearly full",
+            Self::DiskLow => "disk space is running low",
+            Self::HintsNearLimit => "hints are near their limit",
             Self::WriteStall => "writes wait for compactions",
             Self::CorruptStore => "corrupt store",
             Self::StoreUnopenable => "the store cannot be opened",

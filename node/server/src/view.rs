@@ -4,8 +4,10 @@
 //! `--output json` and HTTP print the view, so scripts need to know only one format, and a new field is added
 //! in one place. Views depend on neither axum nor the terminal; `cli` renders the tables.
 
+pub mod availability;
 pub(crate) mod bucket_size;
 pub mod cluster;
+pub mod cluster_health;
 pub mod data;
 pub mod error;
 pub mod health;

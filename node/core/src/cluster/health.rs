@@ -70,7 +70,7 @@ impl Cluster {
     }
 
     /// True if `node` is a former member, and its return is neither requested nor staged.
-    fn has_departed(&self, node: NodeId) -> bool {
+    pub(crate) fn has_departed(&self, node: NodeId) -> bool {
         let was_member = || self.config.member(node).is_some();
         let pending = self.pending_members.get(&node);
         !is_ring_member(&self.config, node)

@@ -183,11 +183,11 @@ impl ProgressReports {
     /// Returns all reports of this epoch, together with this node's `own`.
     pub(crate) fn reports_including_own(
         &self,
-        cx: &Cx<'_>,
+        me: NodeId,
         own: &RingChangeProgress,
     ) -> LiteMap<NodeId, RingChangeProgress> {
         let mut all = self.latest.clone();
-        all.insert(cx.cluster.me, *own);
+        all.insert(me, *own);
         all
     }
 

@@ -70,7 +70,7 @@ impl Components {
         // other proposal is open.
         let own = self.own_ring_change_progress(&shared.cx());
         self.agreement.on_config_adopted(&mut shared.cx(), |cx| {
-            ring_status(cx, self.staging.staged(), &self.reports, &own)
+            ring_status(cx.cluster, self.staging.staged(), &self.reports, &own)
         });
         notify_changes_of_adoption(&mut shared.cx(), &mut self.operations, config);
         self.propose_next_config_change(&mut shared.cx());

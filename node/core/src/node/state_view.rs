@@ -9,7 +9,8 @@ use quorate_ring::{
     ClusterConfig, ClusterVersion, ConfigVoter, Member, NodeId, Partition, Phase, Placement,
 };
 use quorate_wire::{
-    BucketInfo, GcBlocker, JobKind, NodeCondition, NodeJob, NodeStatus, RingReply, UnderReplicated,
+    BucketInfo, ClusterStatus, GcBlocker, JobKind, NodeCondition, NodeJob, NodeStatus, RingReply,
+    RingStatus, UnderReplicated,
 };
 
 use crate::{
@@ -18,7 +19,10 @@ use crate::{
         pending_members::RebuildSourceReport,
     },
     effect::node_io::{ClockReading, Gauges},
-    maintain::transfer::{plan::TransferReason, stall_reports},
+    maintain::{
+        agreement::ring_status::ring_status,
+        transfer::{plan::TransferReason, stall_reports},
+    },
     message::{
         BucketId, anti_entropy::PeerSyncReport, hint::HintTotals, ring_change::RingChangeProgress,
     },
@@ -587,6 +591,38 @@ impl<'a> StateView<'a> {
         }
         gauges.extend(self.components.anti_entropy.structure_sizes_and_limits());
         gauges
+    }
+
+    /// How close the stored hints are to their limit, in percent.
+    #[must_use]
+    pub fn hint_percent_of_limit(self) -> usize {
+        self.shared.replica.hint_index().percent_of_limit()
+    }
+
+    /// The status of the cluster as far as this node knows it without asking the others.
+    #[must_use]
+    pub fn locally_known_cluster_status(self) -> ClusterStatus {
+        status::locally_known_status(&self.shared.cluster, &self.status())
+    }
+
+    /// The progress of the ring change, for the members whose state this node knows without asking them.
+    #[must_use]
+    pub fn locally_known_ring_status(self) -> RingStatus {
+        let cluster = &self.shared.cluster;
+        let Components {
+            staging, reports, ..
+        } = self.components;
+        let mut status = ring_status(
+            cluster,
+            staging.staged(),
+            reports,
+            &self.ring_change_progress(),
+        );
+        status.transfers.retain(|row| {
+            let node = NodeId::from_name(&row.node);
+            !row.up || node == cluster.me || cluster.pushes_updates_to(node)
+        });
+        status
     }
 
     /// This node's own status.

@@ -102,6 +102,12 @@ impl HintIndex {
         (self.bytes + self.bytes_in_flight, self.bytes_max)
     }
 
+    /// Returns how close the hints are to the limit on their bytes or on their number, in percent.
+    pub(crate) fn percent_of_limit(&self) -> usize {
+        let percent = |used: usize, max: usize| used.saturating_mul(100) / max.max(1);
+        percent(self.bytes, self.bytes_max).max(percent(self.count(), self.count_max))
+    }
+
     pub(crate) fn count(&self) -> usize {
         self.by_owner
             .values()

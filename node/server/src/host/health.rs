@@ -26,7 +26,9 @@ use crate::{
     disk::watchdog::HANG_TIMEOUT,
     net::advertised_address::ClientFacingAddress,
     view::{
-        health::{RENEW_ADVICE, certificate_expiry_warning, disk_full_condition},
+        health::{
+            DISK_SPACE_ADVICE, RENEW_ADVICE, certificate_expiry_warning, disk_full_condition,
+        },
         text_formats::format_size,
     },
 };
@@ -34,6 +36,7 @@ use crate::{
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a lasting condition is logged again.
 const LOG_REPEAT_INTERVAL: Duration = Duration::from_hours(24);
+const HINTS_WARNING_PERCENT: usize = 80;
 /// The recommended size limit of a fjall store. Its pauses grow quadratically with the number of files.
 const FJALL_BYTES_MAX: u64 = 30_000_000_000;
 
@@ -96,6 +99,28 @@ impl HealthMonitor {
         all.extend(inner.disk.evidence.health_condition(name, lacks_space));
         let free = inner.node.view().free_bytes_if_low();
         all.extend(free.map(|free| disk_full_condition(name, free)));
+        let spare = inner
+            .disk
+            .free_bytes
+            .and_then(|free| free.checked_sub(disk.free_min));
+        if let Some(spare) = spare.filter(|spare| *spare < inner.disk.used_bytes / 4) {
+            let message = format!(
+                "{name} will reject new values after another {}: {DISK_SPACE_ADVICE}",
+                format_size(spare)
+            );
+            all.push(NodeCondition::warning(ConditionKind::DiskLow, message));
+        }
+        let percent = inner.node.view().hint_percent_of_limit().min(100);
+        if percent >= HINTS_WARNING_PERCENT {
+            let message = format!(
+                "the hints on {name} use {percent} % of hint_space; at the limit, it cannot stand in for \
+                 unavailable replicas. To see which nodes the hints wait for: quorate hints"
+            );
+            all.push(NodeCondition::warning(
+                ConditionKind::HintsNearLimit,
+                message,
+            ));
+        }
         all
     }
 

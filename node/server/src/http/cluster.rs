@@ -7,7 +7,7 @@ use axum::{
     extract::{Request, State},
     http::{HeaderMap, Uri, header},
 };
-use quorate_ring::Ring;
+use quorate_ring::{Phase, Ring};
 use quorate_wire::{
     BucketInfo, BucketRequest, ExplainRequest, MaintenanceReply, MaintenanceRequest, RingRequest,
 };
@@ -26,6 +26,7 @@ use crate::{
     view::{
         self,
         cluster::{BucketsView, StatusView, SyncView},
+        cluster_health::ClusterHealth,
         data::ExplainView,
         ring::{MovingView, PlanView, RingView, TransfersView, moving_partitions},
         top_and_slow::{DEFAULT_SLOW_LIMIT, SlowView, TopView},
@@ -60,8 +61,20 @@ pub(super) async fn get_cluster_status(State(web): HttpState, headers: HeaderMap
     else {
         return Err(HttpError::unexpected_response());
     };
+    let ring = web.host.cluster_config().ring_for_reads();
+    let buckets = list_buckets(&web, &headers).await.ok();
+    let mut change = None;
+    let request = RingRequest::Transfers.with_timeout(TIMEOUT_MS);
+    if reply.ring_state != Phase::Stable
+        && let Ok(quorate_wire::Response::RingChange(status)) =
+            authenticate_and_send(&web, &headers, request).await
+    {
+        change = Some(status);
+    }
+    let layout = buckets.as_deref().map(|buckets| (&ring, buckets));
+    let health = ClusterHealth::assess(&reply, layout, change.as_deref());
     Ok(Json(view::to_json_value(StatusBody {
-        status: StatusView::new(&reply),
+        status: StatusView::new(&reply, &health),
         responded_by: &web.host.name,
     })))
 }

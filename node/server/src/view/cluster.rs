@@ -1,9 +1,6 @@
 //! The state of the cluster as JSON: nodes, buckets, and whether replicas agree.
 
-use std::{
-    cmp::Reverse,
-    collections::{BTreeMap, BTreeSet},
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_ring::{Phase, SiteCounts};
 use quorate_wire::{
@@ -14,12 +11,17 @@ use schemars::JsonSchema;
 use serde::{Serialize, Serializer};
 use serde_json::Value;
 
-use super::{health::node_health_conditions, text_formats::rfc3339};
+use super::{
+    cluster_health::{ClusterHealth, nodes_blocking_tombstone_gc},
+    health::node_health_conditions,
+    text_formats::rfc3339,
+};
 
 /// The response to `cluster status`.
 #[derive(Debug, Serialize, JsonSchema)]
 pub struct StatusView<'a> {
     cluster: ClusterView<'a>,
+    health: &'a ClusterHealth,
     /// The version of the formats that the nodes use. `quorate cluster finalize` raises it.
     /// Null while `upgrade` is `unknown`.
     cluster_version: Option<u16>,
@@ -40,27 +42,20 @@ struct ClusterView<'a> {
     epoch: u64,
     #[schemars(with = "String")]
     ring_state: Phase,
+    /// The total of the nodes that responded.
     hints: u64,
+    /// The total of the nodes that responded.
     corrupt: u64,
     under_replicated: &'a [String],
     /// The members that block tombstone GC.
     gc_blockers: Vec<&'a GcBlocker>,
 }
 
-/// Returns each member that has blocked tombstone GC for a minute or more, with the longest time that a node
-/// reports. Shorter blocks are usual.
-pub fn nodes_blocking_tombstone_gc(nodes: &[NodeStatus]) -> Vec<&GcBlocker> {
-    let reports = nodes.iter().filter_map(|node| node.gc_blocker.as_ref());
-    let mut blockers: Vec<_> = reports.filter(|blocker| blocker.seconds >= 60).collect();
-    blockers.sort_by_key(|blocker| (&blocker.node, Reverse(blocker.seconds)));
-    blockers.dedup_by_key(|blocker| &blocker.node);
-    blockers
-}
-
 impl<'a> StatusView<'a> {
     /// Creates the view, and sums the nodes' hints and corrupt records.
-    pub fn new(status: &'a ClusterStatus) -> Self {
+    pub fn new(status: &'a ClusterStatus, health: &'a ClusterHealth) -> Self {
         Self {
+            health,
             cluster: ClusterView {
                 name: &status.cluster_name,
                 id: &status.cluster_id,
@@ -142,6 +137,7 @@ fn lag_between_sites(nodes: &[NodeStatus], site: &str, other: &str) -> Option<Si
     })
 }
 
+/// One node. The figures that only the node itself knows are null if it has not responded.
 #[derive(Debug, Serialize, JsonSchema)]
 struct NodeView<'a> {
     name: &'a str,
@@ -158,20 +154,20 @@ struct NodeView<'a> {
     weight: u32,
     #[serde(rename = "owned")]
     ring_share: f64,
-    epoch: u64,
-    hints_held: u64,
+    epoch: Option<u64>,
+    hints_held: Option<u64>,
     #[serde(rename = "hints_owed")]
     hints_incoming: u64,
     hints_for: BTreeMap<&'a str, u64>,
-    corrupt: u64,
-    behind_keys: u64,
-    disk_bytes: u64,
+    corrupt: Option<u64>,
+    behind_keys: Option<u64>,
+    disk_bytes: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     disk_low: Option<u64>,
     version: &'a str,
     /// The storage engine, `fjall` or `rocksdb`; empty if the node has not responded.
     engine: &'a str,
-    uptime_seconds: u64,
+    uptime_seconds: Option<u64>,
     rebuilding: bool,
     draining: bool,
     #[serde(rename = "building")]
@@ -179,10 +175,10 @@ struct NodeView<'a> {
     jobs: &'a [NodeJob],
     /// What each transfer, rebuild or refill that makes no progress is waiting for.
     stalls: &'a [String],
-    repaired: u64,
-    gaps: u64,
+    repaired: Option<u64>,
+    gaps: Option<u64>,
     #[serde(rename = "quarantined")]
-    quarantine: u64,
+    quarantine: Option<u64>,
     unreachable: BTreeMap<&'a str, &'a str>,
     /// For each peer in `unreachable`: `certificate`, `dns`, `no_ipv6`, `no_response` or `other`.
     unreachable_causes: BTreeMap<&'a str, &'a str>,
@@ -203,6 +199,7 @@ struct OldestPair<'a> {
 
 impl<'a> NodeView<'a> {
     fn new(node: &'a NodeStatus) -> Self {
+        let reported = |figure| node.has_answered().then_some(figure);
         let hints_for = node.hints_for.iter();
         let unreachable = node.unreachable.iter();
         let expires = (node.certificate_expires != 0).then_some(node.certificate_expires);
@@ -218,25 +215,25 @@ impl<'a> NodeView<'a> {
             zone: &node.zone,
             weight: node.weight,
             ring_share: f64::from(node.owned_millionths) / 1e6,
-            epoch: node.epoch,
-            hints_held: node.hints_held,
+            epoch: reported(node.epoch),
+            hints_held: reported(node.hints_held),
             hints_incoming: node.hints_owed,
             hints_for: hints_for.map(|(owner, n)| (owner.as_str(), *n)).collect(),
-            corrupt: node.corrupt,
-            behind_keys: node.behind_keys,
-            disk_bytes: node.disk_bytes,
+            corrupt: reported(node.corrupt),
+            behind_keys: reported(node.behind_keys),
+            disk_bytes: reported(node.disk_bytes),
             disk_low: node.disk_low,
             version: node.version.as_deref().unwrap_or_default(),
             engine: node.engine_name(),
-            uptime_seconds: node.uptime_seconds,
+            uptime_seconds: reported(node.uptime_seconds),
             rebuilding: node.rebuilding,
             draining: node.draining,
             index_builds: &node.building,
             jobs: &node.jobs,
             stalls: &node.stalls,
-            repaired: node.repaired,
-            gaps: node.gaps,
-            quarantine: node.quarantine,
+            repaired: reported(node.repaired),
+            gaps: reported(node.gaps),
+            quarantine: reported(node.quarantine),
             unreachable: unreachable
                 .map(|(peer, why)| (peer.as_str(), why.as_str()))
                 .collect(),

@@ -11,6 +11,9 @@ use super::text_formats::format_size;
 const EXPIRY_WARNING_DAYS: u64 = 30;
 /// The remedy for an expiring certificate of the cluster's own CA.
 pub(crate) const RENEW_ADVICE: &str = "renew it (quorate tls renew)";
+/// The remedies for a lack of disk space. A node in another zone may not take any of the data.
+pub(crate) const DISK_SPACE_ADVICE: &str =
+    "free space, enlarge the disk, delete data, or add a node to its zone";
 
 /// Returns the conditions of a node. A node of release 0.3.0 reports only the underlying figures.
 pub fn node_health_conditions(node: &NodeStatus) -> Vec<NodeCondition> {
@@ -35,8 +38,7 @@ pub(crate) fn disk_full_condition(name: &str, free: u64) -> NodeCondition {
     // A disk without inodes reports no free bytes.
     let or_inodes = if free == 0 { " (or no inodes)" } else { "" };
     let message = format!(
-        "{name} has only {} of its disk free{or_inodes} and rejects new values: delete data, free space, or \
-         add nodes",
+        "{name} has only {} of its disk free{or_inodes} and rejects new values: {DISK_SPACE_ADVICE}",
         format_size(free)
     );
     NodeCondition::warning(ConditionKind::DiskFull, message)
@@ -97,8 +99,8 @@ pub fn ring_change_stall_reasons(ring: &RingStatus) -> Vec<String> {
             "the change waits for"
         };
         stalls.push(format!(
-            "{prefix} nodes that are down: {down}. Start them. If a node is permanently lost, remove \
-             it: quorate ring stage remove NODE --dead, then quorate ring plan"
+            "{prefix} nodes that are down: {down}. Start them, or repair the network partition. If a node \
+             is permanently lost, remove it: quorate ring stage remove NODE --dead, then quorate ring plan"
         ));
     }
     if is_ring_change_complete(ring) {

@@ -2,7 +2,7 @@
 
 use quorate_client::Client;
 use quorate_wire::{
-    ClusterStatus, ErrorCode,
+    ErrorCode,
     upgrade::{UpgradeState, check_no_older_release},
 };
 use serde_json::json;
@@ -31,25 +31,4 @@ pub(super) async fn run(client: &Client, is_confirmed: bool, out: &mut Out) -> R
             "the upgrade is finalized; the cluster is at version {version}"
         )]
     })
-}
-
-/// Returns the warning that `cluster status` shows for an unfinished upgrade.
-pub(super) fn unfinished_upgrade_warning(status: &ClusterStatus) -> Option<String> {
-    let blockers: Vec<&str> = status.upgrade_blockers().map(|node| &*node.name).collect();
-    let next = match status.upgrade() {
-        UpgradeState::Finalized | UpgradeState::Unknown => return None,
-        UpgradeState::Blocked => format!(
-            "the upgrade cannot be finalized until these nodes are up and run the new release: {}",
-            blockers.join(", ")
-        ),
-        UpgradeState::Ready => "the upgrade can be finalized: quorate cluster finalize".to_owned(),
-        UpgradeState::Interrupted => {
-            "finalizing was interrupted. Do not roll back; repeat it: quorate cluster finalize"
-                .to_owned()
-        }
-    };
-    Some(format!(
-        "the cluster is at version {}; {next}",
-        status.cluster_version
-    ))
 }

@@ -8,14 +8,14 @@
 use std::collections::BTreeSet;
 
 use quorate_client::{Client, raw};
-use quorate_core::model::quorum::{Quorum, SloppyFallbacks, Threshold};
-use quorate_ring::{NodeId, Partition, Phase, Ring};
+use quorate_ring::{Partition, Phase, Ring};
 use quorate_server::view::{
-    cluster::SiteView, health::node_health_conditions, text_formats::format_duration,
+    availability::{MissingQuorums, UsableNodes, excludes_from_quorum, is_down_or_unresponsive},
+    cluster::SiteView,
+    health::node_health_conditions,
+    text_formats::format_duration,
 };
-use quorate_wire::{
-    BucketInfo, ClusterStatus, ConditionKind, ErrorCode, Mode, NodeCondition, NodeStatus,
-};
+use quorate_wire::{BucketInfo, ClusterStatus, ConditionKind, ErrorCode, Mode, NodeStatus};
 use serde_json::{Value, json};
 
 use super::ca_rotation_check::restart_lockout_warning;
@@ -35,99 +35,6 @@ pub(crate) struct SafeToStopArgs {
     /// Check the effect of stopping or losing all nodes of these sites.
     #[arg(long, value_delimiter = ',', value_name = "SITE[,SITE]")]
     down_site: Vec<String>,
-}
-
-/// The state that the cluster would be in if the given nodes stopped.
-struct StateAfterStop<'a> {
-    ring: &'a Ring,
-    /// The nodes to be stopped, plus those that are down, unresponsive, corrupt or in a critical condition.
-    unavailable: BTreeSet<String>,
-    /// The nodes that are being refilled after losing their data. They count for write quorums, but
-    /// not for reads.
-    rebuilding: BTreeSet<String>,
-    /// The nodes whose disk is nearly full. They count for read quorums, but may reject any write.
-    disk_full: BTreeSet<String>,
-}
-
-impl<'a> StateAfterStop<'a> {
-    fn new(ring: &'a Ring, status: &ClusterStatus, down: &[String]) -> Self {
-        let names = |matches: &dyn Fn(&NodeStatus) -> bool| -> BTreeSet<String> {
-            let nodes = status.nodes.iter().filter(|node| matches(node));
-            nodes.map(|node| node.name.clone()).collect()
-        };
-        let mut unavailable = names(&|node| {
-            is_down_or_unresponsive(node)
-                || node_health_conditions(node)
-                    .iter()
-                    .any(excludes_from_quorum)
-        });
-        unavailable.extend(down.iter().cloned());
-        Self {
-            ring,
-            unavailable,
-            rebuilding: names(&|node| node.rebuilding),
-            disk_full: names(&|node| {
-                node_health_conditions(node)
-                    .iter()
-                    .any(|found| found.kind == ConditionKind::DiskFull)
-            }),
-        }
-    }
-
-    fn node_name(&self, id: NodeId) -> &str {
-        self.ring.member(id).map_or("", |member| &member.name)
-    }
-
-    fn stays_up(&self, id: NodeId) -> bool {
-        !self.unavailable.contains(self.node_name(id))
-    }
-
-    fn node_can_serve_reads(&self, id: NodeId) -> bool {
-        self.stays_up(id) && !self.rebuilding.contains(self.node_name(id))
-    }
-
-    fn node_can_accept_writes(&self, id: NodeId) -> bool {
-        self.stays_up(id) && !self.disk_full.contains(self.node_name(id))
-    }
-
-    /// Returns how many members would still be running, and how many there are in total.
-    fn running_and_total_members(&self) -> (usize, usize) {
-        let members = self.ring.members();
-        let left = members.iter().filter(|member| self.stays_up(member.id));
-        (left.count(), members.len())
-    }
-
-    /// Returns the sites that would still have a running node, or the ring's home site if none would.
-    fn surviving_sites(&self) -> Vec<&str> {
-        let is_left = |site: &&str| {
-            self.ring
-                .members_in_site(site)
-                .any(|member| self.stays_up(member.id))
-        };
-        let left: Vec<&str> = self.ring.sites().filter(is_left).collect();
-        if left.is_empty() {
-            vec![self.ring.default_bucket_site()]
-        } else {
-            left
-        }
-    }
-
-    /// Whether a majority of the members would be left, which changes to the ring and to buckets need.
-    fn has_majority(&self) -> bool {
-        let (left, all) = self.running_and_total_members();
-        2 * left > all
-    }
-}
-
-/// True if a member is down or unresponsive. The gossip state alone is not enough: gossip takes seconds to
-/// detect a crash, and the node may return without its data.
-const fn is_down_or_unresponsive(node: &NodeStatus) -> bool {
-    !node.applicant && (!node.has_answered() || !node.state.is_alive())
-}
-
-/// True if this condition excludes a node from all quorums. On 0.4.0, a corrupt store may fail any read.
-fn excludes_from_quorum(condition: &NodeCondition) -> bool {
-    condition.critical || condition.kind == ConditionKind::CorruptStore
 }
 
 /// Describes the problems of the nodes that are meant to keep running.
@@ -166,50 +73,20 @@ struct BucketAvailability {
 }
 
 impl BucketAvailability {
-    fn assess_bucket(bucket: BucketInfo, site: &str, after: &StateAfterStop<'_>) -> Self {
+    fn assess_bucket(bucket: BucketInfo, site: &str, after: &UsableNodes<'_>) -> Self {
         let serving = after
             .ring
             .owners_serving_site(Partition(0), bucket.placement(), site);
         let serving = serving.filter(|_| bucket.mode != Mode::Strong);
-        let near = serving
-            .iter()
-            .flat_map(|owners| after.ring.members_in_site(owners.site));
-        let staying: Vec<NodeId> = near
-            .map(|member| member.id)
-            .filter(|id| after.node_can_accept_writes(*id))
-            .collect();
-        let mut min_replicas = usize::MAX;
-        let mut unreadable = 0;
-        let mut unwritable = 0;
-        let mut unwritable_sloppy = 0;
-        for partition in (0..after.ring.partitions().count()).map(Partition) {
-            let threshold = Threshold::default_for_writes(&bucket);
-            let writes = Quorum::for_local_site(threshold, after.ring, partition, &bucket, site);
-            let reads = writes.with_threshold(Threshold::default_for_reads(&bucket));
-            let left = writes.count_primary_votes(|id| after.stays_up(id));
-            min_replicas = min_replicas.min(left);
-            unreadable += u32::from(!reads.is_met(|id| after.node_can_serve_reads(id)));
-            unwritable += u32::from(!writes.is_met(|id| after.node_can_accept_writes(id)));
-            // Any other member of the site can serve as a fallback, but does not count towards `pw`.
-            let mut fallbacks = staying.clone();
-            fallbacks.retain(|id| !writes.has_voter(*id));
-            let is_met = writes.is_met_with_fallbacks(
-                |id| after.node_can_accept_writes(id),
-                SloppyFallbacks::Spare(&fallbacks),
-            );
-            unwritable_sloppy += u32::from(left == 0 || !is_met);
-        }
-        if !bucket.sloppy {
-            unwritable_sloppy = unwritable;
-        }
+        let missing = MissingQuorums::count(&bucket, site, after);
         Self {
             site: after.ring.has_several_sites().then(|| site.to_owned()),
             replicas: serving.map_or(bucket.n, |owners| owners.replicas),
             bucket,
-            min_replicas,
-            unreadable,
-            unwritable,
-            unwritable_sloppy,
+            min_replicas: missing.min_replicas,
+            unreadable: missing.strict_reads,
+            unwritable: missing.strict_writes,
+            unwritable_sloppy: missing.writes,
         }
     }
 
@@ -267,7 +144,7 @@ impl BucketAvailability {
 fn stop_blockers(
     status: &ClusterStatus,
     left: &[BucketAvailability],
-    after: &StateAfterStop<'_>,
+    after: &UsableNodes<'_>,
     down: &[String],
 ) -> Vec<String> {
     let mut reasons = Vec::new();
@@ -313,7 +190,7 @@ fn stop_blockers(
 /// Returns warnings that do not forbid the stop.
 fn non_blocking_warnings(
     status: &ClusterStatus,
-    after: &StateAfterStop<'_>,
+    after: &UsableNodes<'_>,
     buckets: &[BucketInfo],
     down: &[String],
 ) -> Vec<String> {
@@ -432,7 +309,7 @@ impl SafeToStopArgs {
         let ring = raw::ring(client).await?.ring;
         let buckets = client.admin().buckets().await?;
         let down = self.nodes_to_stop(&status, &ring)?;
-        let after = StateAfterStop::new(&ring, &status, &down);
+        let after = UsableNodes::new(&ring, &status, &down);
         let sites = after.surviving_sites();
         let mut left = Vec::new();
         for bucket in &buckets {
@@ -486,6 +363,7 @@ impl SafeToStopArgs {
 #[cfg(test)]
 mod tests {
     use quorate_ring::{Member, PartitionCount};
+    use quorate_wire::NodeCondition;
 
     use super::*;
 
@@ -511,9 +389,9 @@ mod tests {
         ring: &'a Ring,
         unavailable: &[&str],
         rebuilding: &[&str],
-    ) -> StateAfterStop<'a> {
+    ) -> UsableNodes<'a> {
         let set = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
-        StateAfterStop {
+        UsableNodes {
             ring,
             unavailable: set(unavailable),
             rebuilding: set(rebuilding),
@@ -606,7 +484,7 @@ mod tests {
                 }],
                 ..ClusterStatus::default()
             };
-            let after = StateAfterStop::new(&ring, &status, &[stops.to_owned()]);
+            let after = UsableNodes::new(&ring, &status, &[stops.to_owned()]);
             let left = BucketAvailability::assess_bucket(bucket(true, 0), "main", &after);
             assert_eq!((left.unreadable, left.unwritable), failing, "{kind}");
         }

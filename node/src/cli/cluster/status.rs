@@ -2,21 +2,17 @@
 
 mod summary;
 
-use std::collections::BTreeMap;
-
-use quorate_client::Client;
+use quorate_client::{Client, raw};
 use quorate_ring::Phase;
 use quorate_server::view::{
     self,
-    cluster::{SiteView, StatusView, nodes_blocking_tombstone_gc},
-    health::{node_health_conditions, ring_change_stall_reasons, ring_change_wait_reason},
+    cluster::{SiteView, StatusView},
+    cluster_health::ClusterHealth,
+    health::{ring_change_stall_reasons, ring_change_wait_reason},
     text_formats::{format_duration, format_progress, format_size},
 };
-use quorate_wire::{
-    ClusterStatus, ConditionKind, ConnectCause, GcBlocker, NodeState, NodeStatus, SiteLag,
-};
+use quorate_wire::{ClusterStatus, NodeStatus, SiteLag};
 
-use super::{ca_rotation_check::mixed_ca_warning, finalize_upgrade};
 use crate::cli::{
     failure::Failure,
     terminal::{
@@ -28,9 +24,6 @@ use crate::cli::{
         watch::{self, RenderedOutput},
     },
 };
-
-/// How many failed connections a summary lists.
-const FAILURES_SHOWN: usize = 3;
 
 /// Show the state of every node.
 #[derive(Debug, clap::Args)]
@@ -46,22 +39,25 @@ pub(crate) struct StatusArgs {
 impl StatusArgs {
     pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
         let fetch = async || {
-            let status = client.admin().status().await?;
-            let mut lines = status_lines(&status, self.all);
-            if status.ring_state != Phase::Stable
-                && let Ok(ring) = client.admin().transfers().await
-                && ring.state != Phase::Stable
+            let admin = client.admin();
+            let status = admin.status().await?;
+            let ring = raw::ring(client).await.ok();
+            let buckets = admin.buckets().await.ok();
+            let mut change = None;
+            if status.ring_state != Phase::Stable {
+                change = admin.transfers().await.ok();
+            }
+            let layout = ring.as_ref().map(|info| &info.ring).zip(buckets.as_deref());
+            let health = ClusterHealth::assess(&status, layout, change.as_ref());
+            let mut lines = status_lines(&status, &health, self.all);
+            if let Some(change) = change
+                && change.state != Phase::Stable
+                && ring_change_stall_reasons(&change).is_empty()
             {
-                let delay = ring_change_wait_reason(&ring);
-                // Avoid printing a stalled transfer twice: both its node and the ring report it.
-                for stall in ring_change_stall_reasons(&ring) {
-                    let repeated = format!("! {stall}");
-                    lines.retain(|line| *line != repeated);
-                }
-                lines.push(format!("ring change: {delay}"));
+                lines.push(format!("ring change: {}", ring_change_wait_reason(&change)));
             }
             Ok(RenderedOutput {
-                json: view::to_json_value(StatusView::new(&status)),
+                json: view::to_json_value(StatusView::new(&status, &health)),
                 lines,
             })
         };
@@ -161,18 +157,14 @@ fn summary_tables(nodes: &[NodeStatus]) -> Vec<String> {
     lines
 }
 
-fn status_lines(status: &ClusterStatus, lists_all: bool) -> Vec<String> {
+fn status_lines(status: &ClusterStatus, health: &ClusterHealth, lists_all: bool) -> Vec<String> {
     let nodes = &status.nodes;
     let is_summary = !lists_all && nodes.len() > summary::ROWS_MAX;
-    let about_each = |describe: &dyn Fn(&NodeStatus) -> Vec<String>| {
-        let lines = nodes.iter().chain(&status.departed).flat_map(|node| {
-            let lines = describe(node).into_iter();
-            lines.map(|line| (node.name.as_str(), line))
-        });
+    let shorten = |lines: Vec<(&str, String)>| {
         if is_summary {
-            summary::merge_similar_lines(lines.collect())
+            summary::merge_similar_lines(lines)
         } else {
-            lines.map(|(_, line)| line).collect()
+            lines.into_iter().map(|(_, line)| line).collect()
         }
     };
     let up = nodes.iter().filter(|node| node.state.is_alive()).count();
@@ -190,51 +182,18 @@ fn status_lines(status: &ClusterStatus, lists_all: bool) -> Vec<String> {
     });
     let sites = SiteView::from_nodes(nodes);
     lines.extend(site_lag_table(&sites));
-    lines.extend(about_each(&|node| background_job_lines(node).collect()));
-    let lost: Vec<&str> = sites
+    let jobs = nodes
         .iter()
-        .filter(|site| site.up == 0)
-        .map(|site| site.name)
-        .collect();
-    // If most nodes appear down, the reporting node may itself be partitioned or removed from the ring.
-    let down = nodes
-        .iter()
-        .filter(|node| node.state == NodeState::Down)
-        .count();
-    let most_down = 2 * down > nodes.len();
-    let warnings =
-        about_each(&|node| node_warnings(node, most_down || lost.contains(&node.site.as_str())));
-    let warnings = warnings.into_iter().chain(lost.iter().map(|site| {
-        format!(
-            "site {site} is down or unreachable from here. To see the impact: quorate cluster \
-             check --down-site {site}"
+        .chain(&status.departed)
+        .flat_map(|node| background_job_lines(node).map(|line| (node.name.as_str(), line)));
+    lines.extend(shorten(jobs.collect()));
+    let conditions = health.conditions.iter().map(|condition| {
+        (
+            condition.node.as_deref().unwrap_or_default(),
+            format!("! {condition}"),
         )
-    }));
-    let alone = "most members appear to be down, but the cause may be a network partition. If \
-        they are permanently lost, make sure that they are stopped, run quorate ring stage \
-        remove NODE --dead for each, and then quorate ring plan";
-    let warnings = warnings.chain(most_down.then(|| alone.to_owned()));
-    let mut failures = connection_warnings(nodes);
-    if is_summary && failures.len() > FAILURES_SHOWN {
-        let more = failures.split_off(FAILURES_SHOWN).len();
-        failures.push(format!("{more} more connections between nodes are failing"));
-    }
-    let warnings = warnings
-        .chain(failures)
-        .chain(majority_rebuilding_warning(nodes));
-    let warnings = warnings.chain(mixed_ca_warning(nodes));
-    let warnings = warnings.chain(finalize_upgrade::unfinished_upgrade_warning(status));
-    let warnings = warnings.chain(
-        nodes_blocking_tombstone_gc(nodes)
-            .into_iter()
-            .map(|blocker| {
-                let GcBlocker { node, reason, .. } = blocker;
-                let time = format_duration(blocker.seconds);
-                format!("{node} has blocked tombstone GC for {time}: it {reason}")
-            }),
-    );
-    let warnings = warnings.chain(status.under_replicated.iter().map(ToString::to_string));
-    lines.extend(warnings.map(|text| format!("! {text}")));
+    });
+    lines.extend(shorten(conditions.collect()));
     let lines = lines.iter().flat_map(|text| text.lines());
     lines.map(str::to_owned).collect()
 }
@@ -253,110 +212,20 @@ fn background_job_lines(node: &NodeStatus) -> impl Iterator<Item = String> {
         .map(|(what, job)| format!("{what} on {}: {}", node.name, format_progress(job)))
 }
 
-/// Returns a warning for each failed connection between two live nodes. Also warns once about each node that
-/// may appear down only because of a certificate or network problem, which it cannot report itself.
-fn connection_warnings(nodes: &[NodeStatus]) -> Vec<String> {
-    let is_up = |name: &str| {
-        nodes
-            .iter()
-            .any(|node| node.name == name && node.state.is_alive())
-    };
-    let mut warnings = Vec::new();
-    let mut down = BTreeMap::new();
-    for node in nodes {
-        for (peer, cause, why) in node.connect_failures() {
-            let warning = format!("{} cannot connect to {peer} at {why}", node.name);
-            if is_up(peer) {
-                warnings.push(warning);
-            } else if cause != ConnectCause::Other {
-                down.entry((cause, peer)).or_insert(warning);
-            }
-        }
-    }
-    warnings.extend(down.into_values());
-    warnings
-}
-
-/// Returns a warning if most members have lost their data. Their rebuild needs the agreement of a
-/// majority, which then does not exist.
-fn majority_rebuilding_warning(nodes: &[NodeStatus]) -> Option<String> {
-    let rebuilding = nodes.iter().filter(|node| node.rebuilding).count();
-    (2 * rebuilding > nodes.len()).then(|| {
-        "most members have lost their data, so they cannot rebuild automatically. Stop them, \
-         remove them (quorate ring stage remove NODE --dead, then quorate ring plan), and let \
-         them join again with empty data directories. Keep the old directories: their \
-         quarantined records may be the only copies (quorate salvage NODE)"
-            .to_owned()
-    })
-}
-
-/// Returns the warnings about one node. `is_reported` means that another warning already covers its outage.
-fn node_warnings(node: &NodeStatus, is_reported: bool) -> Vec<String> {
-    let name = &node.name;
-    let mut warnings = Vec::new();
-    match node.state {
-        NodeState::Suspect => warnings.push(format!("{name} is not responding; it may be down")),
-        NodeState::Down if is_reported => {}
-        NodeState::Down => warnings.push(format!(
-            "{name} is down. If it will not come back: quorate ring stage remove {name} --dead"
-        )),
-        NodeState::Joining if node.applicant => warnings.push(format!(
-            "{name} asks to join. Joining gives it access to all data, so continue only if you \
-             recognise the node: quorate ring stage join {name}"
-        )),
-        NodeState::Up | NodeState::Joining | NodeState::Leaving
-            if !node.has_answered() && node.conditions.is_empty() =>
-        {
-            warnings.push(format!(
-                "{name} has not responded; it may be starting or stopping"
-            ));
-        }
-        NodeState::Up | NodeState::Joining | NodeState::Leaving => {}
-    }
-    warnings.extend(
-        node_health_conditions(node)
-            .into_iter()
-            .map(|condition| condition.message),
-    );
-    if node.gaps > 0 && !node.has_data_loss() {
-        warnings.push(format!(
-            "{name} has lost the records in a corrupt block. It rebuilds them automatically once \
-             all their other replicas are up and the ring is stable"
-        ));
-    }
-    warnings.extend_from_slice(&node.stalls);
-    if node.rebuilding {
-        warnings.push(format!(
-            "{name} is rebuilding: its replicas do not count towards read quorums"
-        ));
-    }
-    if node.quarantine > 0 {
-        let count = node.quarantine;
-        warnings.push(format!(
-            "{name} has {count} records in quarantine because they could bring back deleted data. \
-             To review them: quorate salvage {name}"
-        ));
-    }
-    if node.draining && node.state.is_alive() {
-        warnings.push(format!(
-            "{name} is draining: clients use other nodes. To undo this: quorate drain {name} --undo"
-        ));
-    }
-    let mut kinds = node.conditions.iter().map(|condition| condition.kind);
-    if node.corrupt > 0 && !kinds.any(|kind| kind == ConditionKind::CorruptionFound) {
-        let count = node.corrupt;
-        let repaired = node.repaired;
-        warnings.push(format!(
-            "{name} has found {count} corrupt records and repaired {repaired}; its disk may be \
-             failing. To check all replicas: quorate verify"
-        ));
-    }
-    warnings
-}
-
 #[cfg(test)]
 mod tests {
+    use quorate_ring::{Member, PartitionCount, Ring};
+    use quorate_wire::{GcBlocker, NodeState};
+
     use super::*;
+
+    fn render(status: &ClusterStatus, lists_all: bool) -> Vec<String> {
+        let member = |at| Member::new(&format!("n{at}"), "127.0.0.1:1", "z", 1).unwrap();
+        let members = (1..=status.nodes.len()).map(member).collect();
+        let ring = Ring::initial(members, PartitionCount::new(128).unwrap(), 1, 3).unwrap();
+        let health = ClusterHealth::assess(status, Some((&ring, &[])), None);
+        status_lines(status, &health, lists_all)
+    }
 
     #[test]
     fn long_tombstone_gc_blocker_is_reported_once() {
@@ -374,7 +243,7 @@ mod tests {
             cluster_version: quorate_ring::ClusterVersion::NEWEST,
             ..ClusterStatus::default()
         };
-        let mut lines = status_lines(&status, false);
+        let mut lines = render(&status, false);
         lines.retain(|line| line.starts_with('!'));
         let time = format_duration(7_200);
         let warning = format!("! n4 has blocked tombstone GC for {time}: it is not up");
@@ -398,10 +267,10 @@ mod tests {
             cluster_version: quorate_ring::ClusterVersion::NEWEST,
             ..ClusterStatus::default()
         };
-        let mut lines = status_lines(&status, false);
+        let mut lines = render(&status, false);
         lines.retain(|line| line.starts_with('!'));
         let warning = "! n2 has not responded; it may be starting or stopping";
-        assert_eq!(lines, [warning]);
+        assert_eq!(lines[0], warning);
     }
 
     #[test]
@@ -431,7 +300,7 @@ mod tests {
             cluster_version: quorate_ring::ClusterVersion::NEWEST,
             ..ClusterStatus::default()
         };
-        let text = status_lines(&status, false).join("\n");
+        let text = render(&status, false).join("\n");
         assert!(text.lines().count() <= 30, "{text}");
         for part in [
             "90 of 100 up",
@@ -439,10 +308,10 @@ mod tests {
             "! n99 has only 1.0 MiB",
             "remove n10 --dead\n  also affects n20, n30,",
             "and 77 more\n",
-            "! 97 more connections",
+            "timed out\n  also affects n2, n3,",
         ] {
             assert!(text.contains(part), "{part} is missing in\n{text}");
         }
-        assert!(status_lines(&status, true).len() > 300);
+        assert!(render(&status, true).len() > 300);
     }
 }

@@ -65,8 +65,10 @@ fn wait_until_intact(dev: &DevCluster) {
 }
 
 fn gap_count(dev: &DevCluster, number: usize) -> u64 {
-    let status = dev.ok(&["cluster", "status"]).json;
-    status["nodes"][number - 1]["gaps"].as_u64().unwrap()
+    wait_until("the node responds", || {
+        let status = dev.ok(&["cluster", "status"]).json;
+        status["nodes"][number - 1]["gaps"].as_u64().ok_or(status)
+    })
 }
 
 on_each_engine!(compact_frees_dropped_and_expired_data_and_reports_down_node);

@@ -66,7 +66,9 @@ impl RingCommandHandler<'_> {
             }
             RingRequest::Plan => {
                 let plan = self.staging.plan_ring(cx)?;
-                let reports = self.reports.reports_including_own(cx, self.own_progress);
+                let reports = self
+                    .reports
+                    .reports_including_own(cx.cluster.me, self.own_progress);
                 let reply = plan_reply(cx, self.staging.staged(), &reports, &plan);
                 cx.reply(self.origin, Response::Plan(Box::new(reply)));
             }
@@ -82,7 +84,12 @@ impl RingCommandHandler<'_> {
     }
 
     fn status(&self, cx: &Cx<'_>) -> RingStatus {
-        ring_status(cx, self.staging.staged(), self.reports, self.own_progress)
+        ring_status(
+            cx.cluster,
+            self.staging.staged(),
+            self.reports,
+            self.own_progress,
+        )
     }
 
     fn broadcast_staged(&self, cx: &mut Cx<'_>, operations: &mut Operations) {
@@ -197,7 +204,9 @@ impl RingCommandHandler<'_> {
     /// Fails if completing the running ring change is unsafe: a node may still read from the old owners,
     /// which would no longer receive writes.
     fn check_all_on_new_ring(&self, cx: &Cx<'_>, plan: &ChangePlan) -> Result<(), ErrorBody> {
-        let reports = self.reports.reports_including_own(cx, self.own_progress);
+        let reports = self
+            .reports
+            .reports_including_own(cx.cluster.me, self.own_progress);
         let mut behind = self.reports.participants().clone();
         behind.retain(|node| !plan.dead.contains(node) && !reports.contains_key(node));
         if cx.cluster.config.phase != Phase::Switched || behind.is_empty() {
@@ -214,7 +223,9 @@ impl RingCommandHandler<'_> {
     /// quarantines the records that it has not handed off yet, and they may be the only copies.
     fn check_new_nodes_empty(&self, cx: &Cx<'_>, plan: &ChangePlan) -> Result<(), ErrorBody> {
         let old = &cx.cluster.ring;
-        let reports = self.reports.reports_including_own(cx, self.own_progress);
+        let reports = self
+            .reports
+            .reports_including_own(cx.cluster.me, self.own_progress);
         let is_empty = |node| match reports.get(&node) {
             Some(report) => report.is_cleaned_up,
             None => self.reports.is_empty_nonmember(node),

@@ -14,7 +14,7 @@ use super::{
     },
 };
 use crate::{
-    cluster::is_ring_member,
+    cluster::{Cluster, is_ring_member},
     maintain::{
         ring_change_reports::ProgressReports,
         transfer::{plan::ring_change_participants, stall_reports},
@@ -25,43 +25,43 @@ use crate::{
 
 /// The state of the ring, the staged changes, and the progress of every member.
 pub(crate) fn ring_status(
-    cx: &Cx<'_>,
+    cluster: &Cluster,
     staged: &StagedChanges,
     peers: &ProgressReports,
     own: &RingChangeProgress,
 ) -> RingStatus {
-    let config = &cx.cluster.config;
-    let reports = peers.reports_including_own(cx, own);
+    let config = &cluster.config;
+    let reports = peers.reports_including_own(cluster.me, own);
     let mut nodes = config.members_of_either_ring();
     // Leave out a node that has left the ring and reported that it holds no data: it may be
     // switched off, and nothing waits for it.
     let is_gone = |node| !is_ring_member(config, node) && peers.is_empty_nonmember(node);
     nodes.retain(|node| reports.contains_key(node) || !is_gone(*node));
     // Also omit nodes that are down and take no part in the change.
-    nodes.retain(|node| cx.cluster.is_up(*node) || peers.participants().contains(node));
+    nodes.retain(|node| cluster.is_up(*node) || peers.participants().contains(node));
     let rows = nodes.into_iter().map(|node| {
         let report = reports.get(&node).copied().unwrap_or_default();
         TransferRow {
-            node: cx.cluster.node_name(node),
-            up: cx.cluster.is_up(node),
+            node: cluster.node_name(node),
+            up: cluster.is_up(node),
             adopted: report.epoch == config.epoch.get(),
             done: report.done,
             total: report.total,
             bytes: report.bytes,
             clean: report.is_cleaned_up,
             progress: report.job,
-            obstacle: cx.cluster.ring_change_blocker(node),
+            obstacle: cluster.ring_change_blocker(node),
             unreachable_source: report
                 .unreachable_source
-                .map(|source| cx.cluster.node_name(source)),
+                .map(|source| cluster.node_name(source)),
             waits_for: report
                 .stall
-                .map(|cause| stall_reports::describe_stall_cause(cx.cluster, cause)),
+                .map(|cause| stall_reports::describe_stall_cause(cluster, cause)),
         }
     });
     RingStatus {
         epoch: config.epoch.get(),
-        state: cx.cluster.config.phase,
+        state: cluster.config.phase,
         note: config.note.clone(),
         staged: staged.changes().map(Change::to_cli_arguments).collect(),
         forgotten: false,

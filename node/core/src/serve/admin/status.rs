@@ -3,7 +3,7 @@
 use litemap::LiteMap;
 use quorate_gossip::MemberState;
 use quorate_ring::{Member, NodeId, Ring};
-use quorate_wire::{ClusterStatus, NodeState, NodeStatus, Response};
+use quorate_wire::{ClusterStatus, ConditionKind, NodeCondition, NodeState, NodeStatus, Response};
 
 use crate::{
     cluster::{Cluster, is_ring_member},
@@ -29,34 +29,70 @@ pub(crate) fn begin(cx: &mut Cx<'_>, origin: Origin) {
         members,
         &AskStatus,
         deadline,
-        build_cluster_status,
+        respond_with_status,
     );
 }
 
-fn build_cluster_status(cx: &Cx<'_>, responses: &Gather<AskStatus>) -> Response {
+fn respond_with_status(cx: &Cx<'_>, responses: &Gather<AskStatus>) -> Response {
+    let mut status = build_cluster_status(cx.cluster, &|node| responses.response(node).cloned());
+    for node in &mut status.nodes {
+        node.owned_millionths = ownership_ppm(cx.cluster, NodeId::from_name(&node.name));
+    }
+    Response::Status(status)
+}
+
+/// Returns the status without polling. A reachable peer counts as having responded, but its row has only
+/// what gossip and progress reports have brought.
+pub(crate) fn locally_known_status(cluster: &Cluster, own: &NodeStatus) -> ClusterStatus {
+    build_cluster_status(cluster, &|node| {
+        if node == cluster.me {
+            return Some(own.clone());
+        }
+        let is_reachable =
+            cluster.is_up(node) && cluster.can_reach(node) && !cluster.has_departed(node);
+        // In a large cluster, only the reports of gossip neighbours are current.
+        let blocker = cluster
+            .ring_change_blocker(node)
+            .filter(|_| cluster.pushes_updates_to(node));
+        is_reachable.then(|| NodeStatus {
+            version: Some(String::new()),
+            conditions: Vec::from_iter(blocker.map(|kind| NodeCondition {
+                kind,
+                critical: kind != ConditionKind::DiskFull,
+                message: kind.summary().to_owned(),
+            })),
+            ..NodeStatus::default()
+        })
+    })
+}
+
+fn build_cluster_status(
+    cluster: &Cluster,
+    report_of: &dyn Fn(NodeId) -> Option<NodeStatus>,
+) -> ClusterStatus {
     let mut nodes: Vec<NodeStatus> = Vec::new();
-    let members = members(cx.cluster);
+    let members = members(cluster);
     let has_sites = members.iter().any(|member| member.site != members[0].site);
     for member in members {
-        let mut row = responses.response(member.id).cloned().unwrap_or_default();
-        if responses.response(member.id).is_none() {
+        let mut row = report_of(member.id).unwrap_or_default();
+        if !row.has_answered() {
             row.conditions
-                .extend(cx.cluster.unopenable_store_condition(member.id));
+                .extend(cluster.unopenable_store_condition(member.id));
         }
-        row.draining |= cx.cluster.draining.contains(&member.id);
-        let is_unadmitted = cx.cluster.is_unadmitted(member.id);
-        row.applicant = is_unadmitted && cx.cluster.is_pending_member(&member.name);
+        row.draining |= cluster.draining.contains(&member.id);
+        let is_unadmitted = cluster.is_unadmitted(member.id);
+        row.applicant = is_unadmitted && cluster.is_pending_member(&member.name);
         let state = if !is_unadmitted {
-            cx.cluster
+            cluster
                 .gossip
                 .member_state(member.id)
                 .unwrap_or(MemberState::Up)
-        } else if cx.cluster.recently_asked_to_join(member.id) {
+        } else if cluster.recently_asked_to_join(member.id) {
             MemberState::Up
         } else {
             MemberState::Down
         };
-        row.rebuilding |= cx.cluster.config.is_suspended_for_rebuild(member.id);
+        row.rebuilding |= cluster.config.is_suspended_for_rebuild(member.id);
         row.name.clone_from(&member.name);
         row.address.clone_from(&member.address);
         row.zone.clone_from(&member.zone);
@@ -64,18 +100,17 @@ fn build_cluster_status(cx: &Cx<'_>, responses: &Gather<AskStatus>) -> Response 
             row.site.clone_from(&member.site);
         }
         row.weight = member.weight;
-        row.owned_millionths = ownership_ppm(cx, member.id);
-        if has_left_ring(cx.cluster, member.id) && row.hints_held == 0 {
+        if has_left_ring(cluster, member.id) && row.hints_held == 0 {
             // Nothing depends on this node any more. It is listed as departed while it runs.
             continue;
         }
         row.state = match state {
             MemberState::Suspect => NodeState::Suspect,
             MemberState::Down => NodeState::Down,
-            MemberState::Up => ring_membership_state(cx, member.id),
+            MemberState::Up => ring_membership_state(cluster, member.id),
         };
         if row.id.is_none()
-            && let Some((update, _)) = cx.cluster.gossip.latest_member_update(member.id)
+            && let Some((update, _)) = cluster.gossip.latest_member_update(member.id)
             && update.uuid.get() != 0
         {
             row.id = Some(update.uuid.to_string());
@@ -91,17 +126,16 @@ fn build_cluster_status(cx: &Cx<'_>, responses: &Gather<AskStatus>) -> Response 
         let for_it = hint_counts.iter().filter(|(name, _)| *name == node.name);
         node.hints_owed = for_it.map(|(_, count)| count).sum();
     }
-    let reply = ClusterStatus {
-        cluster_version: cx.cluster.cluster_format_version(),
-        cluster_name: cx.cluster.name.clone(),
-        cluster_id: format!("{:032x}", cx.cluster.id),
-        epoch: cx.cluster.ring.epoch().get(),
-        ring_state: cx.cluster.config.phase,
-        departed: departed_but_running(cx.cluster, responses, &nodes),
+    ClusterStatus {
+        cluster_version: cluster.cluster_format_version(),
+        cluster_name: cluster.name.clone(),
+        cluster_id: format!("{:032x}", cluster.id),
+        epoch: cluster.ring.epoch().get(),
+        ring_state: cluster.config.phase,
+        departed: departed_but_running(cluster, report_of, &nodes),
         nodes,
-        under_replicated: cx.cluster.catalogue.under_replicated(&cx.cluster.ring),
-    };
-    Response::Status(reply)
+        under_replicated: cluster.catalogue.under_replicated(&cluster.ring),
+    }
 }
 
 /// Returns the nodes removed by the last ring change. Nodes that left earlier are in `pending_members`.
@@ -113,7 +147,7 @@ pub(crate) fn recently_departed(cluster: &Cluster) -> impl Iterator<Item = &Memb
 /// Returns the former members that are known to be running, except those in `listed`.
 fn departed_but_running(
     cluster: &Cluster,
-    responses: &Gather<AskStatus>,
+    report_of: &dyn Fn(NodeId) -> Option<NodeStatus>,
     listed: &[NodeStatus],
 ) -> Vec<NodeStatus> {
     let pending = cluster
@@ -122,7 +156,7 @@ fn departed_but_running(
         .map(|pending| &pending.member);
     let mut rows = Vec::new();
     for member in recently_departed(cluster).chain(pending) {
-        let response = responses.response(member.id);
+        let response = report_of(member.id);
         let was_seen = |by: &NodeStatus| by.removed_but_running.contains(&member.name);
         let is_running = response.is_some() || listed.iter().any(was_seen);
         if is_running && listed.iter().all(|row| row.name != member.name) {
@@ -132,7 +166,7 @@ fn departed_but_running(
                 zone: member.zone.clone(),
                 state: NodeState::Leaving,
                 conditions: Vec::from_iter(cluster.non_member_health_condition(member.id)),
-                ..response.cloned().unwrap_or_default()
+                ..response.unwrap_or_default()
             });
         }
     }
@@ -172,28 +206,26 @@ pub(crate) fn has_left_ring(cluster: &Cluster, node: NodeId) -> bool {
 
 /// Returns whether a live node is joining, leaving or staying, by comparing the ring that serves
 /// reads with the newest ring.
-fn ring_membership_state(cx: &Cx<'_>, node: NodeId) -> NodeState {
+fn ring_membership_state(cluster: &Cluster, node: NodeId) -> NodeState {
     let is_in = |ring: &Ring| ring.member(node).is_some();
-    match (is_in(&cx.cluster.ring), is_in(&cx.cluster.config.ring)) {
+    match (is_in(&cluster.ring), is_in(&cluster.config.ring)) {
         (true, true) => NodeState::Up,
         (true, false) => NodeState::Leaving,
         // The node is no longer in the ring that serves reads, but still has data to hand over.
-        (false, false) if cx.cluster.second_ring.as_deref().is_some_and(is_in) => {
-            NodeState::Leaving
-        }
-        (false, false) if has_left_ring(cx.cluster, node) => NodeState::Leaving,
+        (false, false) if cluster.second_ring.as_deref().is_some_and(is_in) => NodeState::Leaving,
+        (false, false) if has_left_ring(cluster, node) => NodeState::Leaving,
         (false, _) => NodeState::Joining,
     }
 }
 
 /// Returns the node's share of its site's partition replicas, in millionths. Counts at most three replicas
 /// of each partition.
-fn ownership_ppm(cx: &Cx<'_>, node: NodeId) -> u32 {
-    let count = cx.cluster.ring.partitions().count();
+fn ownership_ppm(cluster: &Cluster, node: NodeId) -> u32 {
+    let count = cluster.ring.partitions().count();
     let list = |p| {
-        cx.cluster
+        cluster
             .ring
-            .preference_list(cx.cluster.site_of(node), quorate_ring::Partition(p), 3)
+            .preference_list(cluster.site_of(node), quorate_ring::Partition(p), 3)
     };
     let total = u64::from(count) * list(0).len().max(1) as u64;
     let owned = (0..count).filter(|p| list(*p).contains(&node)).count() as u64;

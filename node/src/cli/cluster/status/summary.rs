@@ -46,19 +46,26 @@ pub(super) fn zone_table(nodes: &[NodeStatus]) -> Vec<String> {
         let up = sum(|node| node.state.is_alive().into());
         let responded = nodes.iter().filter(|node| node.has_answered());
         let fullest = responded.max_by_key(|node| node.disk_bytes);
+        let reported = |text| {
+            if fullest.is_some() {
+                text
+            } else {
+                "-".to_owned()
+            }
+        };
         [
             (*site).clone(),
             (*zone).clone(),
             format!("{up} of {}", nodes.len()),
-            format_size(sum(|node| node.disk_bytes)),
+            reported(format_size(sum(|node| node.disk_bytes))),
             fullest.map_or_else(
                 || "-".to_owned(),
                 |node| format!("{} ({})", node.name, format_size(node.disk_bytes)),
             ),
-            sum(|node| node.hints_held).to_string(),
+            reported(sum(|node| node.hints_held).to_string()),
             sum(|node| node.hints_owed).to_string(),
-            sum(|node| node.corrupt).to_string(),
-            sum(|node| node.behind_keys).to_string(),
+            reported(sum(|node| node.corrupt).to_string()),
+            reported(sum(|node| node.behind_keys).to_string()),
         ]
     });
     let mut lines = table(columns, rows);
@@ -86,6 +93,7 @@ pub(super) fn nodes_needing_attention(nodes: &[NodeStatus]) -> Vec<NodeStatus> {
 }
 
 /// Merges lines that differ only in node names and numbers: keeps the first, and lists the other nodes.
+/// Lines without a node are not merged.
 pub(super) fn merge_similar_lines(lines: Vec<(&str, String)>) -> Vec<String> {
     let mut kinds: Vec<(String, String, Vec<&str>)> = Vec::new();
     for (node, line) in lines {
@@ -94,7 +102,10 @@ pub(super) fn merge_similar_lines(lines: Vec<(&str, String)>) -> Vec<String> {
             .filter(|word| *word != node && !word.ends_with('B'))
             .filter(|word| !word.contains(|letter: char| letter.is_ascii_digit()))
             .collect();
-        match kinds.iter_mut().find(|(known, ..)| *known == kind) {
+        match kinds
+            .iter_mut()
+            .find(|(known, ..)| *known == kind && !node.is_empty())
+        {
             Some((.., nodes)) if nodes.contains(&node) => {}
             Some((.., nodes)) => nodes.push(node),
             None => kinds.push((kind, line, vec![node])),

@@ -1,0 +1,237 @@
+//! Works out which operations of a bucket lack a quorum, with the bucket's own quorum settings.
+//!
+//! The health model applies this to the present state, and `cluster check` to the state after a stop.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_core::model::quorum::{Quorum, QuorumSettings, SloppyFallbacks, Threshold};
+use quorate_ring::{NodeId, Partition, Ring};
+use quorate_wire::{BucketInfo, ClusterStatus, ConditionKind, Mode, NodeCondition, NodeStatus};
+use schemars::JsonSchema;
+use serde::Serialize;
+
+use super::health::node_health_conditions;
+
+/// Which members of a ring can take part in quorums.
+#[derive(Debug)]
+pub struct UsableNodes<'a> {
+    /// The ring that serves reads.
+    pub ring: &'a Ring,
+    /// The nodes to be stopped, plus those that are down, unresponsive, corrupt or in a critical condition.
+    pub unavailable: BTreeSet<String>,
+    /// The nodes that are being refilled after losing their data. They count for write quorums, but
+    /// not for reads.
+    pub rebuilding: BTreeSet<String>,
+    /// The nodes whose disk is nearly full. They count for read quorums, but may reject any write.
+    pub disk_full: BTreeSet<String>,
+}
+
+impl<'a> UsableNodes<'a> {
+    /// Classifies the nodes of `status`. Those named in `down` count as stopped.
+    pub fn new(ring: &'a Ring, status: &ClusterStatus, down: &[String]) -> Self {
+        let names = |matches: &dyn Fn(&NodeStatus) -> bool| -> BTreeSet<String> {
+            let nodes = status.nodes.iter().filter(|node| matches(node));
+            nodes.map(|node| node.name.clone()).collect()
+        };
+        let mut unavailable = names(&|node| {
+            is_down_or_unresponsive(node)
+                || node_health_conditions(node)
+                    .iter()
+                    .any(excludes_from_quorum)
+        });
+        unavailable.extend(down.iter().cloned());
+        Self {
+            ring,
+            unavailable,
+            rebuilding: names(&|node| node.rebuilding),
+            disk_full: names(&|node| {
+                node_health_conditions(node)
+                    .iter()
+                    .any(|found| found.kind == ConditionKind::DiskFull)
+            }),
+        }
+    }
+
+    fn node_name(&self, id: NodeId) -> &str {
+        self.ring.member(id).map_or("", |member| &member.name)
+    }
+
+    fn stays_up(&self, id: NodeId) -> bool {
+        !self.unavailable.contains(self.node_name(id))
+    }
+
+    fn node_can_serve_reads(&self, id: NodeId) -> bool {
+        self.stays_up(id) && !self.rebuilding.contains(self.node_name(id))
+    }
+
+    fn node_can_accept_writes(&self, id: NodeId) -> bool {
+        self.stays_up(id) && !self.disk_full.contains(self.node_name(id))
+    }
+
+    /// Returns how many members would still be running, and how many there are in total.
+    pub fn running_and_total_members(&self) -> (usize, usize) {
+        let members = self.ring.members();
+        let left = members.iter().filter(|member| self.stays_up(member.id));
+        (left.count(), members.len())
+    }
+
+    /// Returns the sites that would still have a running node, or the ring's home site if none would.
+    pub fn surviving_sites(&self) -> Vec<&str> {
+        let is_left = |site: &&str| {
+            self.ring
+                .members_in_site(site)
+                .any(|member| self.stays_up(member.id))
+        };
+        let left: Vec<&str> = self.ring.sites().filter(is_left).collect();
+        if left.is_empty() {
+            vec![self.ring.default_bucket_site()]
+        } else {
+            left
+        }
+    }
+
+    /// Whether a majority of the members would be left, which changes to the ring and to buckets need.
+    pub fn has_majority(&self) -> bool {
+        let (left, all) = self.running_and_total_members();
+        2 * left > all
+    }
+}
+
+/// True if a member is down or unresponsive. The gossip state alone is not enough: gossip takes seconds to
+/// detect a crash, and the node may return without its data.
+pub const fn is_down_or_unresponsive(node: &NodeStatus) -> bool {
+    !node.applicant && (!node.has_answered() || !node.state.is_alive())
+}
+
+/// True if this condition excludes a node from all quorums. On 0.4.0, a corrupt store may fail any read.
+pub fn excludes_from_quorum(condition: &NodeCondition) -> bool {
+    condition.critical || condition.kind == ConditionKind::CorruptStore
+}
+
+/// For each kind of quorum, the number of partitions in which a bucket cannot reach it.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct MissingQuorums {
+    /// The read quorum, without fallbacks.
+    pub strict_reads: u32,
+    /// The write quorum, without fallbacks.
+    pub strict_writes: u32,
+    /// The write quorum, with fallbacks if the bucket allows them.
+    pub writes: u32,
+    /// The smallest number of running replicas of any partition.
+    pub min_replicas: usize,
+    reads: u32,
+    majority: u32,
+    any_replica: u32,
+}
+
+impl MissingQuorums {
+    /// Counts the partitions for the clients in `site`.
+    pub fn count(bucket: &BucketInfo, site: &str, nodes: &UsableNodes<'_>) -> Self {
+        let ring = nodes.ring;
+        let is_strong = bucket.mode == Mode::Strong;
+        let reads = |id| nodes.node_can_serve_reads(id);
+        // A node that has lost its data has also lost its Paxos promises, and does not vote.
+        let writes = |id| nodes.node_can_accept_writes(id) && (!is_strong || reads(id));
+        // Any other member of the site can serve as a fallback, but does not count towards PR or PW.
+        let serving = ring.owners_serving_site(Partition(0), bucket.placement(), site);
+        let serving = serving.filter(|_| bucket.sloppy && !is_strong);
+        let members = serving
+            .iter()
+            .flat_map(|owners| ring.members_in_site(owners.site));
+        let members: Vec<NodeId> = members.map(|member| member.id).collect();
+        let is_met_sloppily = |quorum: &Quorum, usable: &dyn Fn(NodeId) -> bool| {
+            let spare = members
+                .iter()
+                .copied()
+                .filter(|id| !quorum.has_voter(*id) && usable(*id));
+            let spare: Vec<NodeId> = spare.take(bucket.n.into()).collect();
+            quorum.is_met_with_fallbacks(usable, SloppyFallbacks::Spare(&spare))
+        };
+        let mut missing = Self {
+            min_replicas: usize::MAX,
+            ..Self::default()
+        };
+        for partition in (0..ring.partitions().count()).map(Partition) {
+            let threshold = Threshold::default_for_writes(bucket);
+            let write = Quorum::for_local_site(threshold, ring, partition, bucket, site);
+            let read = write.with_threshold(Threshold::default_for_reads(bucket));
+            let running = write.count_primary_votes(|id| nodes.stays_up(id));
+            let has_data = read.voters().any(reads);
+            // A fallback does not coordinate a write that every replica has rejected.
+            let is_rejected = write.voters().all(|id| nodes.stays_up(id) && !writes(id));
+            missing.min_replicas = missing.min_replicas.min(running);
+            missing.strict_reads += u32::from(!read.is_met(reads));
+            missing.strict_writes += u32::from(!write.is_met(writes));
+            missing.reads += u32::from(!has_data || !is_met_sloppily(&read, &reads));
+            missing.writes += u32::from(is_rejected || !is_met_sloppily(&write, &writes));
+            missing.majority += u32::from(!read.with_threshold(Threshold::Majority).is_met(reads));
+            missing.any_replica += u32::from(!has_data);
+        }
+        missing
+    }
+}
+
+/// A kind of operation that fails in a bucket.
+#[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
+pub struct UnavailableOperation {
+    /// The name of the bucket.
+    pub bucket: String,
+    /// The site of the affected clients. Absent if there is only one site.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub site: Option<String>,
+    /// `reads`, `writes`, `range_queries`, `index_queries`, `key_listings` or `feeds`.
+    pub operation: &'static str,
+    /// The fraction of the keys for which it fails; 1 for an operation that needs every partition.
+    pub share: f64,
+}
+
+/// Returns the operations that fail, ordered by site and bucket.
+pub(super) fn unavailable_operations(
+    nodes: &UsableNodes<'_>,
+    buckets: &[BucketInfo],
+) -> Vec<UnavailableOperation> {
+    let mut failing = Vec::new();
+    if nodes.unavailable.is_empty() && nodes.rebuilding.is_empty() && nodes.disk_full.is_empty() {
+        return failing;
+    }
+    let all = nodes.ring.partitions().count();
+    for site in nodes.surviving_sites() {
+        // Counting visits every partition, and most buckets have the same settings.
+        let mut counted = BTreeMap::new();
+        for bucket in buckets {
+            let is_strong = bucket.mode == Mode::Strong;
+            let settings = (
+                bucket.placement(),
+                QuorumSettings::from_bucket(bucket),
+                bucket.sloppy,
+                is_strong,
+            );
+            let missing = *counted
+                .entry(settings)
+                .or_insert_with(|| MissingQuorums::count(bucket, site, nodes));
+            let entirely = |partitions: u32| partitions.min(1) * all;
+            for (operation, is_offered, partitions) in [
+                ("reads", true, missing.reads),
+                ("writes", true, missing.writes),
+                ("range_queries", bucket.sorted, missing.strict_reads),
+                (
+                    "index_queries",
+                    !bucket.indexes.is_empty(),
+                    entirely(missing.strict_reads),
+                ),
+                ("key_listings", true, entirely(missing.any_replica)),
+                ("feeds", bucket.feed_ms != 0, missing.majority),
+            ] {
+                failing.extend(
+                    (is_offered && partitions != 0).then(|| UnavailableOperation {
+                        bucket: bucket.name.clone(),
+                        site: nodes.ring.has_several_sites().then(|| site.to_owned()),
+                        operation,
+                        share: f64::from(partitions) / f64::from(all),
+                    }),
+                );
+            }
+        }
+    }
+    failing
+}

@@ -1,0 +1,492 @@
+//! The health model: derives the conditions of a cluster from its status, ring and buckets.
+//!
+//! `cluster status`, the dashboard and the metrics only present the result. The first two pass in a status
+//! for which all nodes were polled. The metrics pass in what one node knows, so that a scrape never waits for
+//! a peer.
+
+#[cfg(test)]
+mod tests;
+
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+};
+
+use quorate_ring::{NodeId, Phase, Ring};
+use quorate_wire::{
+    BucketInfo, ClusterStatus, ConditionKind, ConnectCause, GcBlocker, NodeState, NodeStatus,
+    RingStatus, upgrade::UpgradeState,
+};
+use schemars::JsonSchema;
+use serde::Serialize;
+
+use self::Severity::{Critical, Info, Warning};
+use super::{
+    availability::{
+        UnavailableOperation, UsableNodes, is_down_or_unresponsive, unavailable_operations,
+    },
+    health::{node_health_conditions, ring_change_stall_reasons},
+    text_formats::format_duration,
+};
+
+const LISTED_NAMES_MAX: usize = 12;
+
+/// How urgent a condition is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum Severity {
+    /// Requests fail, or a running node cannot serve.
+    Critical,
+    /// The cluster copes, but needs an operator.
+    Warning,
+    /// Nothing is wrong, or a procedure awaits its next step.
+    Info,
+}
+
+impl Severity {
+    pub(crate) const fn as_str(self) -> &'static str {
+        match self {
+            Self::Critical => "critical",
+            Self::Warning => "warning",
+            Self::Info => "info",
+        }
+    }
+}
+
+/// Something about a cluster or one of its nodes that an operator should know.
+#[derive(Clone, Debug, Serialize, JsonSchema)]
+pub struct Condition {
+    /// The name of the condition, as in the metric `quorate_health_condition`.
+    pub kind: &'static str,
+    /// How urgent it is.
+    pub severity: Severity,
+    /// The affected node; null for the cluster as a whole.
+    pub node: Option<String>,
+    /// The problem and its remedy.
+    pub message: String,
+    /// The command that the message introduces, if any.
+    pub command: Option<String>,
+}
+
+impl Condition {
+    const fn new(kind: &'static str, severity: Severity, message: String) -> Self {
+        Self {
+            kind,
+            severity,
+            node: None,
+            message,
+            command: None,
+        }
+    }
+
+    fn about(mut self, node: &str) -> Self {
+        self.node = Some(node.to_owned());
+        self
+    }
+
+    fn with_command(mut self, command: String) -> Self {
+        self.command = Some(command);
+        self
+    }
+}
+
+impl fmt::Display for Condition {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.message)?;
+        self.command
+            .iter()
+            .try_for_each(|command| write!(f, ": {command}"))
+    }
+}
+
+/// The health of a cluster, as seen from one of its nodes.
+#[derive(Clone, Debug, Serialize, JsonSchema)]
+pub struct ClusterHealth {
+    /// The conditions, most urgent first. Empty if the cluster is healthy.
+    pub conditions: Vec<Condition>,
+    /// The operations that lack a quorum; null if that is unknown.
+    pub unavailable: Option<Vec<UnavailableOperation>>,
+}
+
+impl ClusterHealth {
+    /// Derives the conditions. `layout` is the ring that serves reads with the buckets, and `ring_change` the
+    /// progress of a running change. Either is `None` if it could not be fetched.
+    pub fn assess(
+        status: &ClusterStatus,
+        layout: Option<(&Ring, &[BucketInfo])>,
+        ring_change: Option<&RingStatus>,
+    ) -> Self {
+        let nodes = &status.nodes;
+        let is_member = |node: &NodeStatus| match layout {
+            Some((ring, _)) => ring.member(NodeId::from_name(&node.name)).is_some(),
+            None => node.owned_millionths != 0,
+        };
+        let members: Vec<&NodeStatus> = nodes.iter().filter(|node| is_member(node)).collect();
+        let mut all = Vec::from_iter(no_majority_condition(&members));
+        let has_majority = all.is_empty();
+        let unavailable = layout.map(|(ring, buckets)| {
+            let usable = UsableNodes::new(ring, status, &[]);
+            let failing = unavailable_operations(&usable, buckets);
+            all.extend(availability_conditions(&usable, &failing));
+            failing
+        });
+        if unavailable.is_none() {
+            let message =
+                "it is unknown which operations work: the ring or the buckets could not be read";
+            all.push(Condition::new(
+                "availability_unknown",
+                Warning,
+                message.to_owned(),
+            ));
+        }
+        let mut lost_sites: BTreeSet<&str> =
+            members.iter().map(|node| node.site.as_str()).collect();
+        lost_sites.retain(|site| {
+            !site.is_empty()
+                && !members
+                    .iter()
+                    .any(|node| node.site == *site && node.state.is_alive())
+        });
+        all.extend(lost_sites.iter().map(|site| {
+            let message =
+                format!("site {site} is down or unreachable from here. To see the impact");
+            Condition::new("site_down", Critical, message)
+                .with_command(format!("quorate cluster check --down-site {site}"))
+        }));
+        for node in nodes.iter().chain(&status.departed) {
+            // Both sides of a network partition would otherwise be told to remove each other.
+            let may_remove = has_majority && !lost_sites.contains(node.site.as_str());
+            let liveness = liveness_condition(node, is_member(node), may_remove);
+            let found = liveness
+                .into_iter()
+                .chain(self_reported_conditions(node, has_majority));
+            all.extend(found.map(|condition| condition.about(&node.name)));
+        }
+        if let Some(ring) = ring_change.filter(|ring| ring.state != Phase::Stable) {
+            let mut stalls = ring_change_stall_reasons(ring);
+            if !has_majority {
+                stalls = vec!["the ring change waits for a majority of the members".to_owned()];
+            }
+            // Both the ring and the receiving node report a stalled transfer.
+            stalls.retain(|stall| all.iter().all(|known| known.message != *stall));
+            all.extend(
+                stalls
+                    .into_iter()
+                    .map(|stall| Condition::new("ring_change_stalled", Warning, stall)),
+            );
+        }
+        all.extend(connection_conditions(nodes));
+        for GcBlocker {
+            node,
+            reason,
+            seconds,
+        } in nodes_blocking_tombstone_gc(nodes)
+        {
+            let time = format_duration(*seconds);
+            let message = format!("{node} has blocked tombstone GC for {time}: it {reason}");
+            all.push(Condition::new("gc_blocked", Info, message).about(node));
+        }
+        let under_replicated = status.under_replicated.as_ref().map(ToString::to_string);
+        for (kind, severity, message) in [
+            (
+                "majority_rebuilding",
+                Critical,
+                majority_rebuilding_warning(nodes),
+            ),
+            ("mixed_authorities", Warning, mixed_ca_warning(nodes)),
+            ("under_replicated", Warning, under_replicated),
+            (
+                "upgrade_unfinished",
+                Info,
+                unfinished_upgrade_warning(status),
+            ),
+        ] {
+            all.extend(message.map(|message| Condition::new(kind, severity, message)));
+        }
+        all.sort_by_key(|condition| condition.severity);
+        Self {
+            conditions: all,
+            unavailable,
+        }
+    }
+}
+
+fn abridged(names: &[&str]) -> String {
+    match names.split_at_checked(LISTED_NAMES_MAX) {
+        Some((first, rest @ [_, ..])) => format!("{} and {} more", first.join(", "), rest.len()),
+        Some(_) | None => names.join(", "),
+    }
+}
+
+fn no_majority_condition(members: &[&NodeStatus]) -> Option<Condition> {
+    let reachable = members.iter().filter(|node| !is_down_or_unresponsive(node));
+    let reachable: Vec<&str> = reachable.map(|node| node.name.as_str()).collect();
+    (!members.is_empty() && 2 * reachable.len() <= members.len()).then(|| {
+        let message = format!(
+            "no majority: only {} of {} members respond ({}), so the ring, buckets and permissions cannot \
+             be changed. This may be a network partition, with the others still serving clients. Keep them \
+             in the ring until you know that they are stopped. To ask one of them",
+            reachable.len(),
+            members.len(),
+            abridged(&reachable)
+        );
+        let other = members.iter().find(|node| is_down_or_unresponsive(node));
+        let address = other.map_or("", |node| &node.address);
+        Condition::new("no_majority", Critical, message).with_command(format!("quorate cluster status --pin --node {address}"))
+    })
+}
+
+/// Describes the failing operations, with one condition for all buckets that are affected alike.
+fn availability_conditions(
+    usable: &UsableNodes<'_>,
+    failing: &[UnavailableOperation],
+) -> Vec<Condition> {
+    let (running, members) = usable.running_and_total_members();
+    if failing.is_empty() && running < members {
+        let message = "all keys are still served, by the replicas that are up".to_owned();
+        return vec![Condition::new("reduced_redundancy", Info, message)];
+    }
+    let describe = |failure: &UnavailableOperation| {
+        let operation = failure.operation.replace('_', " ");
+        if failure.share < 1.0 {
+            format!(
+                "{operation} ({:.0} % of keys)",
+                (failure.share * 100.0).ceil()
+            )
+        } else {
+            operation
+        }
+    };
+    let mut groups: BTreeMap<_, Vec<&str>> = BTreeMap::new();
+    for bucket in failing.chunk_by(|a, b| a.bucket == b.bucket && a.site == b.site) {
+        let operations: Vec<String> = bucket.iter().map(describe).collect();
+        groups
+            .entry((&bucket[0].site, operations.join(", ")))
+            .or_default()
+            .push(&bucket[0].bucket);
+    }
+    // A node with a nearly full disk still stores the writes that others coordinate, for a while.
+    let verb = if usable.disk_full.is_empty() {
+        "fail"
+    } else {
+        "may fail"
+    };
+    let conditions = groups.into_iter().map(|((site, operations), buckets)| {
+        let clients = site
+            .as_ref()
+            .map_or_else(String::new, |site| format!(" for clients in {site}"));
+        let plural = if buckets.len() == 1 { "" } else { "s" };
+        let buckets = abridged(&buckets);
+        let message =
+            format!("these operations {verb} in bucket{plural} {buckets}{clients}: {operations}");
+        Condition::new("operations_unavailable", Critical, message)
+    });
+    conditions.collect()
+}
+
+/// Returns the condition of a node that does not respond, or is not admitted.
+fn liveness_condition(node: &NodeStatus, is_member: bool, may_remove: bool) -> Option<Condition> {
+    let name = &node.name;
+    let remove = format!("quorate ring stage remove {name} --dead");
+    let unresponsive =
+        |guess| Condition::new("node_unresponsive", Warning, format!("{name} {guess}"));
+    Some(match node.state {
+        NodeState::Down if !is_member => {
+            let message =
+                format!("{name} is down, and serves no partitions. If it will not come back");
+            Condition::new("non_member_down", Info, message).with_command(remove)
+        }
+        NodeState::Down if may_remove => {
+            let message = format!(
+                "{name} is down or unreachable. Start it, or repair the network. If it is stopped and will \
+                 not come back"
+            );
+            Condition::new("node_down", Warning, message).with_command(remove)
+        }
+        NodeState::Down => Condition::new(
+            "node_down",
+            Warning,
+            format!("{name} is down or unreachable from here"),
+        ),
+        NodeState::Suspect => unresponsive("is not responding; it may be down"),
+        NodeState::Joining if node.applicant => {
+            let message = format!(
+                "{name} asks to join. Joining gives it access to all data, so continue only if you \
+                 recognise the node"
+            );
+            Condition::new("join_requested", Info, message)
+                .with_command(format!("quorate ring stage join {name}"))
+        }
+        NodeState::Up | NodeState::Joining | NodeState::Leaving => {
+            if node.has_answered() || !node.conditions.is_empty() {
+                return None;
+            }
+            unresponsive("has not responded; it may be starting or stopping")
+        }
+    })
+}
+
+/// Returns the conditions that follow from a node's own report.
+fn self_reported_conditions(node: &NodeStatus, has_majority: bool) -> Vec<Condition> {
+    let NodeStatus {
+        name,
+        corrupt,
+        repaired,
+        quarantine,
+        ..
+    } = node;
+    let mut all = Vec::new();
+    for found in node_health_conditions(node) {
+        let severity = if matches!(
+            found.kind,
+            ConditionKind::NotAdmitted | ConditionKind::LeftRing
+        ) {
+            Info
+        } else if found.critical
+            || matches!(
+                found.kind,
+                ConditionKind::DiskFull | ConditionKind::DataLoss
+            )
+        {
+            Critical
+        } else {
+            Warning
+        };
+        all.push(Condition::new(found.kind.as_str(), severity, found.message));
+    }
+    if node.gaps > 0 && !node.has_data_loss() {
+        let message = format!(
+            "{name} has lost the records in a corrupt block. It rebuilds them automatically once all their \
+             other replicas are up and the ring is stable"
+        );
+        all.push(Condition::new("refilling", Warning, message));
+    }
+    for stall in &node.stalls {
+        // The node's own description may advise removing a source that is only behind a network partition.
+        let message = if has_majority {
+            stall.clone()
+        } else {
+            format!("a transfer or rebuild on {name} makes no progress")
+        };
+        all.push(Condition::new("transfer_stalled", Warning, message));
+    }
+    if node.rebuilding {
+        let message =
+            format!("{name} is rebuilding: its replicas do not count towards read quorums");
+        all.push(Condition::new("rebuilding", Warning, message));
+    }
+    if *quarantine > 0 {
+        let message = format!(
+            "{name} has {quarantine} records in quarantine because they could bring back deleted data. To \
+             review them"
+        );
+        all.push(
+            Condition::new("quarantine", Info, message)
+                .with_command(format!("quorate salvage {name}")),
+        );
+    }
+    if node.draining && node.state.is_alive() {
+        let message = format!("{name} is draining: clients use other nodes. To undo this");
+        all.push(
+            Condition::new("draining", Info, message)
+                .with_command(format!("quorate drain {name} --undo")),
+        );
+    }
+    let kind = ConditionKind::CorruptionFound.as_str();
+    if *corrupt > 0 && all.iter().all(|known| known.kind != kind) {
+        // The count lasts until a restart, even if an operator has already cleared `corruption_found`.
+        let message = format!(
+            "{name} has found {corrupt} corrupt records and repaired {repaired}; its disk may be failing. \
+             To check all replicas"
+        );
+        all.push(
+            Condition::new("corrupt_records", Warning, message)
+                .with_command("quorate verify".to_owned()),
+        );
+    }
+    all
+}
+
+/// Returns a condition for each failed connection between two live nodes. Also returns one for each node that
+/// may appear down only because of a certificate or network problem, which it cannot report itself.
+fn connection_conditions(nodes: &[NodeStatus]) -> Vec<Condition> {
+    let is_up = |name: &str| {
+        nodes
+            .iter()
+            .any(|node| node.name == name && node.state.is_alive())
+    };
+    let mut all = Vec::new();
+    let mut explained = BTreeSet::new();
+    for node in nodes {
+        for (peer, cause, why) in node.connect_failures() {
+            if is_up(peer) || (cause != ConnectCause::Other && explained.insert((cause, peer))) {
+                let message = format!("{} cannot connect to {peer} at {why}", node.name);
+                all.push(Condition::new("connection_failed", Warning, message).about(&node.name));
+            }
+        }
+    }
+    all
+}
+
+/// Returns each member that has blocked tombstone GC for a minute or more, with the longest time that a node
+/// reports. Shorter blocks are usual.
+pub(super) fn nodes_blocking_tombstone_gc(nodes: &[NodeStatus]) -> Vec<&GcBlocker> {
+    let reports = nodes.iter().filter_map(|node| node.gc_blocker.as_ref());
+    let mut blockers: Vec<_> = reports.filter(|blocker| blocker.seconds >= 60).collect();
+    blockers.sort_by_key(|blocker| (&blocker.node, Reverse(blocker.seconds)));
+    blockers.dedup_by_key(|blocker| &blocker.node);
+    blockers
+}
+
+/// Returns a warning if most members have lost their data. Their rebuild needs the agreement of a
+/// majority, which then does not exist.
+fn majority_rebuilding_warning(nodes: &[NodeStatus]) -> Option<String> {
+    let rebuilding = nodes.iter().filter(|node| node.rebuilding).count();
+    (2 * rebuilding > nodes.len()).then(|| {
+        "most members have lost their data, so they cannot rebuild automatically. Stop them, \
+         remove them (quorate ring stage remove NODE --dead, then quorate ring plan), and let \
+         them join again with empty data directories. Keep the old directories: their \
+         quarantined records may be the only copies (quorate salvage NODE)"
+            .to_owned()
+    })
+}
+
+/// Returns a warning if the nodes are not all at the same step of a CA rotation.
+fn mixed_ca_warning(nodes: &[NodeStatus]) -> Option<String> {
+    let mut steps: BTreeMap<_, Vec<&str>> = BTreeMap::new();
+    for node in nodes.iter().filter(|node| !node.issuer.is_empty()) {
+        let step = (&node.issuer, &node.trusted_issuers);
+        steps.entry(step).or_default().push(&node.name);
+    }
+    let groups: Vec<String> = steps.values().map(|names| names.join(", ")).collect();
+    (groups.len() > 1).then(|| {
+        format!(
+            "these groups of nodes have loaded different certificate authorities: {}. Before the next step \
+             of quorate tls rotate, run quorate tls renew for the nodes that were missed, copy their files, \
+             and send them SIGHUP",
+            groups.join(" | ")
+        )
+    })
+}
+
+/// Returns the warning for an unfinished upgrade.
+fn unfinished_upgrade_warning(status: &ClusterStatus) -> Option<String> {
+    let blockers: Vec<&str> = status.upgrade_blockers().map(|node| &*node.name).collect();
+    let next = match status.upgrade() {
+        UpgradeState::Finalized | UpgradeState::Unknown => return None,
+        UpgradeState::Blocked => format!(
+            "the upgrade cannot be finalized until these nodes are up and run the new release: {}",
+            abridged(&blockers)
+        ),
+        UpgradeState::Ready => "the upgrade can be finalized: quorate cluster finalize".to_owned(),
+        UpgradeState::Interrupted => {
+            "finalizing was interrupted. Do not roll back; repeat it: quorate cluster finalize"
+                .to_owned()
+        }
+    };
+    Some(format!(
+        "the cluster is at version {}; {next}",
+        status.cluster_version
+    ))
+}
