@@ -66,7 +66,7 @@ use crate::{
     observe::traces,
 };
 
-const METRICS_CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+const METRICS_CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 /// The dashboard's content security policy: only resources from this node, no conversion of strings to
 /// markup, and no embedding in another page's frame.
 const DASHBOARD_CSP: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; \

@@ -168,7 +168,7 @@ impl HttpClient {
     pub fn metrics(&self) -> BTreeMap<String, f64> {
         let response = self.get("/metrics", &[]);
         let text = String::from_utf8(response.body).unwrap();
-        assert!(text.ends_with("# EOF\n"), "OpenMetrics ends with EOF");
+        assert!(text.ends_with("# EOF\n"), "the response is complete");
         let lines = text.lines().filter(|line| !line.starts_with('#'));
         let samples = lines.map(|line| {
             let (name, value) = line.rsplit_once(' ').unwrap();

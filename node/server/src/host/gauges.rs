@@ -2,11 +2,13 @@
 
 use quorate_gossip::{Instant, MemberState};
 use quorate_ring::NodeId;
+use quorate_wire::NodeState;
 
 use super::Host;
 use crate::{
-    observe::metrics::{ClusterGaugeSnapshot, GaugeSnapshot},
+    observe::metrics::{ClusterGaugeSnapshot, GaugeSnapshot, health::health_metrics_text},
     os::process_stats,
+    view::cluster_health::ClusterHealth,
 };
 
 impl Host {
@@ -64,13 +66,42 @@ impl Host {
         });
     }
 
+    /// Applies the health model to what this node knows.
+    fn health_metrics(&self, is_outsider: bool) -> String {
+        let inner = self.lock_state();
+        let view = inner.node.view();
+        let mut status = view.locally_known_cluster_status();
+        let change = view.locally_known_ring_status();
+        let config = view.config().clone();
+        let buckets = view.buckets();
+        drop(inner);
+        if is_outsider {
+            for rows in [&mut status.nodes, &mut status.departed] {
+                rows.retain(|row| row.name == self.name);
+                for row in rows {
+                    row.state = NodeState::Up;
+                    row.unreachable.clear();
+                }
+            }
+        }
+        let change = Some(&change).filter(|_| !is_outsider);
+        let health =
+            ClusterHealth::assess(&status, Some((&config.ring_for_reads(), &buckets)), change);
+        health_metrics_text(&self.name, &status, &health)
+    }
+
     pub(crate) fn metrics_text(&self) -> String {
+        // The members ignore such a node, so it cannot tell how they are.
+        let is_outsider = self.is_unadmitted();
         let snapshot = {
             let inner = &mut *self.lock_state();
             let exists = |bucket: &str| inner.node.view().bucket(bucket).is_some();
             inner.bucket_labels.prune_dropped_buckets(exists);
             let mut members = [0; 3];
             for member in inner.node.view().members() {
+                if inner.node.view().awaits_join_approval(member.id) {
+                    continue;
+                }
                 let state = inner
                     .node
                     .view()
@@ -81,13 +112,14 @@ impl Host {
             GaugeSnapshot {
                 in_flight: inner.node.view().requests_in_flight(),
                 epoch: inner.node.view().config().epoch.get(),
-                members,
+                members: (!is_outsider).then_some(members),
                 unreachable: inner.node.view().unreachable_members().len(),
                 uptime: self.clock.monotonic_now().since(Instant::START),
                 busy_time: inner.busy_time,
                 reads_in_flight: inner.reads_in_flight,
                 disk_bytes: inner.disk.used_bytes,
-                disk_free: inner.disk.free_bytes.unwrap_or(0),
+                disk_free: inner.disk.free_bytes,
+                disk_free_min: self.disk.free_min,
                 background_share: inner.node.view().background_time_share(),
                 repaired_records: inner.node.view().repaired_corrupt_count(),
                 job_times: inner.node.view().background_time_by_job(),
@@ -99,6 +131,10 @@ impl Host {
         };
         self.update_cluster_gauges();
         self.metrics.set_connection_gauges(&self.connections);
-        process_stats::metrics_text() + &self.metrics.encode(&snapshot)
+        // The final comment lets a script tell that the response is complete.
+        process_stats::metrics_text()
+            + &self.health_metrics(is_outsider)
+            + &self.metrics.encode(&snapshot)
+            + "# EOF\n"
     }
 }

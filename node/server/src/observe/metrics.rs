@@ -8,21 +8,26 @@ pub(crate) mod buckets;
 mod cluster;
 mod engine;
 mod gossip;
+pub(crate) mod health;
 mod hints;
 pub(crate) mod load_history;
 mod op_label;
 mod reads;
 mod register;
 mod responses;
+mod text_format;
 
 use std::{
     array,
-    sync::atomic::{AtomicU64, Ordering},
+    sync::{
+        OnceLock,
+        atomic::{AtomicU64, Ordering},
+    },
     time::Duration,
 };
 
 use prometheus_client::{
-    encoding::{EncodeLabelSet, text},
+    encoding::EncodeLabelSet,
     metrics::{
         counter::Counter,
         family::Family,
@@ -117,7 +122,8 @@ struct RequestLabels {
 #[derive(Clone, Debug)]
 struct RequestSeries {
     total: Counter,
-    duration: Histogram,
+    /// Registered on first use: a histogram has 21 series, and most outcomes never occur.
+    duration: OnceLock<Histogram>,
 }
 
 /// All Prometheus time series of one node.
@@ -125,6 +131,7 @@ struct RequestSeries {
 pub(crate) struct Metrics {
     registry: Registry,
     requests: [[RequestSeries; OUTCOMES.len()]; OPS.len()],
+    request_durations: Family<RequestLabels, Histogram>,
     pub(crate) load: LoadHistory,
     pub(crate) sync_latency: Histogram,
     pub(crate) engine: EngineMetrics,
@@ -161,6 +168,7 @@ pub(crate) struct Metrics {
     reads_in_flight: Gauge,
     disk_bytes: Gauge,
     disk_free: Gauge,
+    disk_free_min: Gauge,
 }
 
 /// Values that are read only when the metrics are requested.
@@ -168,8 +176,9 @@ pub(crate) struct Metrics {
 pub(crate) struct GaugeSnapshot {
     pub(crate) in_flight: usize,
     pub(crate) epoch: u64,
-    /// The numbers of members that are up, suspect and down, in this order.
-    pub(crate) members: [usize; 3],
+    /// The numbers of members that are up, suspect and down, in this order. `None` on a node that the members
+    /// ignore.
+    pub(crate) members: Option<[usize; 3]>,
     /// The number of members that have stopped responding to this node.
     pub(crate) unreachable: usize,
     pub(crate) uptime: Duration,
@@ -178,7 +187,8 @@ pub(crate) struct GaugeSnapshot {
     /// The number of reads and scans of the store that have not completed.
     pub(crate) reads_in_flight: usize,
     pub(crate) disk_bytes: u64,
-    pub(crate) disk_free: u64,
+    pub(crate) disk_free: Option<u64>,
+    pub(crate) disk_free_min: u64,
     /// The share of the node's time that background work may use, in thousandths.
     pub(crate) background_share: u32,
     /// The number of corrupt records that have been repaired.
@@ -215,6 +225,14 @@ impl Metrics {
         let mut registry = Registry::with_prefix("quorate");
         register_constant_gauges(&mut registry, name, memory);
         let requests = register_request_series(&mut registry);
+        let request_durations =
+            Family::<RequestLabels, Histogram>::new_with_constructor(latency_histogram);
+        registry.register_with_unit(
+            "request_duration",
+            "Request latency",
+            Unit::Seconds,
+            request_durations.clone(),
+        );
         let sync_latency = latency_histogram();
         registry.register_with_unit(
             "storage_fsync_duration",
@@ -238,6 +256,7 @@ impl Metrics {
         };
         Self {
             requests,
+            request_durations,
             load: LoadHistory::new(),
             sync_latency,
             engine,
@@ -339,6 +358,11 @@ impl Metrics {
             ),
             disk_bytes: register_unlabelled(&mut registry, "storage_bytes", "On disk"),
             disk_free: register_unlabelled(&mut registry, "storage_free_bytes", "Free disk space"),
+            disk_free_min: register_unlabelled(
+                &mut registry,
+                "storage_free_min_bytes",
+                "The setting `disk_free_min`",
+            ),
             registry,
         }
     }
@@ -359,7 +383,14 @@ impl Metrics {
     fn count_request(&self, op: Op, outcome: usize, took: Duration) {
         let series = &self.requests[op as usize][outcome];
         series.total.inc();
-        series.duration.observe(took.as_secs_f64());
+        let duration = series.duration.get_or_init(|| {
+            let labels = RequestLabels {
+                op: OPS[op as usize].1,
+                outcome: OUTCOMES[outcome],
+            };
+            self.request_durations.get_or_create(&labels).clone()
+        });
+        duration.observe(took.as_secs_f64());
     }
 
     pub(crate) fn count_read_repair(&self, blocking: bool) {
@@ -422,7 +453,10 @@ impl Metrics {
         let gauge = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
         self.in_flight.set(gauge(now.in_flight));
         self.epoch.set(i64::try_from(now.epoch).unwrap_or(i64::MAX));
-        for (state, count) in ["up", "suspect", "down"].into_iter().zip(now.members) {
+        for (state, count) in ["up", "suspect", "down"]
+            .into_iter()
+            .zip(now.members.unwrap_or_default())
+        {
             self.members
                 .get_or_create(&[("state", state)])
                 .set(gauge(count));
@@ -446,19 +480,28 @@ impl Metrics {
         self.disk_bytes
             .set(i64::try_from(now.disk_bytes).unwrap_or(i64::MAX));
         self.disk_free
-            .set(i64::try_from(now.disk_free).unwrap_or(i64::MAX));
-        let mut out = String::new();
-        text::encode(&mut out, &self.registry).expect("writing to a String cannot fail");
-        out
+            .set(i64::try_from(now.disk_free.unwrap_or(0)).unwrap_or(i64::MAX));
+        self.disk_free_min
+            .set(i64::try_from(now.disk_free_min).unwrap_or(i64::MAX));
+        let mut unknown = Vec::new();
+        if now.members.is_none() {
+            unknown.extend(["quorate_members", "quorate_members_unreachable"]);
+        }
+        if now.disk_free.is_none() {
+            unknown.push("quorate_storage_free_bytes");
+        }
+        if !self.cluster.knows_last_sync_time() {
+            unknown.push("quorate_antientropy_last_success_timestamp_seconds");
+        }
+        text_format::encode_registry(&self.registry, &unknown)
     }
 }
 
-/// Registers the request metrics for each pair of operation and outcome.
+/// Registers a counter for each pair of operation and outcome, so that `rate` sees the first request too.
 fn register_request_series(
     registry: &mut Registry,
 ) -> [[RequestSeries; OUTCOMES.len()]; OPS.len()] {
     let totals = Family::<RequestLabels, Counter>::default();
-    let durations = Family::<RequestLabels, Histogram>::new_with_constructor(latency_histogram);
     let series = array::from_fn(|op| {
         array::from_fn(|outcome| {
             let labels = RequestLabels {
@@ -467,17 +510,11 @@ fn register_request_series(
             };
             RequestSeries {
                 total: totals.get_or_create(&labels).clone(),
-                duration: durations.get_or_create(&labels).clone(),
+                duration: OnceLock::new(),
             }
         })
     });
     registry.register("requests", "Completed client requests", totals);
-    registry.register_with_unit(
-        "request_duration",
-        "Request latency",
-        Unit::Seconds,
-        durations,
-    );
     series
 }
 
@@ -498,13 +535,14 @@ mod tests {
         let text = metrics.encode(&GaugeSnapshot {
             in_flight: 3,
             epoch: 4,
-            members: [2, 0, 1],
+            members: Some([2, 0, 1]),
             unreachable: 1,
             uptime: Duration::from_secs(7),
             busy_time: Duration::from_secs(1),
             reads_in_flight: 0,
             disk_bytes: 1,
-            disk_free: 2,
+            disk_free: None,
+            disk_free_min: 1,
             background_share: 500,
             repaired_records: 2,
             job_times: vec![("scrub", Duration::from_secs(3))],
@@ -522,11 +560,18 @@ mod tests {
             "quorate_tombstones{state=\"live\"} 5",
             "quorate_members{state=\"down\"} 1",
             "quorate_requests_inflight 3",
+            "# TYPE quorate_requests_total counter",
             "quorate_uptime_seconds 7.0",
-            "quorate_background_seconds_total{job=\"scrub\"} 3.0",
+            "quorate_background_seconds_total{task=\"scrub\"} 3.0",
         ] {
             assert!(text.contains(line), "{line} is missing in\n{text}");
         }
+        assert!(!text.contains("\nquorate_storage_free_bytes"), "{text}");
+        assert_eq!(
+            text.matches("quorate_request_duration_seconds_count")
+                .count(),
+            3
+        );
     }
 
     #[test]

@@ -36,7 +36,13 @@ pub(crate) fn metrics_text() -> String {
     let mut out = String::new();
     if let Some((user, system)) = cpu_times() {
         let value = format!("{:.2}", (user + system).as_secs_f64());
-        write_metric(&mut out, "process_cpu_seconds", "counter", "_total", &value);
+        write_metric(
+            &mut out,
+            "process_cpu_seconds_total",
+            "counter",
+            "User and system CPU time",
+            &value,
+        );
     }
     if let Some(bytes) = resident_memory() {
         let value = bytes.to_string();
@@ -44,7 +50,7 @@ pub(crate) fn metrics_text() -> String {
             &mut out,
             "process_resident_memory_bytes",
             "gauge",
-            "",
+            "Resident memory",
             &value,
         );
     }
@@ -53,15 +59,18 @@ pub(crate) fn metrics_text() -> String {
             &mut out,
             "process_open_fds",
             "gauge",
-            "",
+            "Open file descriptors",
             &files.to_string(),
         );
     }
     out
 }
 
-fn write_metric(out: &mut String, name: &str, kind: &str, suffix: &str, value: &str) {
-    let _ = writeln!(out, "# TYPE {name} {kind}\n{name}{suffix} {value}");
+fn write_metric(out: &mut String, name: &str, kind: &str, help: &str, value: &str) {
+    let _ = writeln!(
+        out,
+        "# HELP {name} {help}.\n# TYPE {name} {kind}\n{name} {value}"
+    );
 }
 
 /// Returns this process's user and system CPU time.

@@ -149,7 +149,7 @@ impl BackgroundMetrics {
     /// Updates the time that each background job has used since the node started.
     pub(super) fn update_job_times(&self, jobs: &[(&'static str, Duration)]) {
         for (job, spent) in jobs {
-            let series = self.job_times.get_or_create(&[("job", *job)]);
+            let series = self.job_times.get_or_create(&[("task", *job)]);
             let more = spent.as_secs_f64() - series.get();
             series.inc_by(more.max(0.0));
         }

@@ -102,7 +102,7 @@ impl ClusterMetrics {
             registry,
             "antientropy_last_success_timestamp",
             "Time of the last successful anti-entropy exchange with the least recently \
-             synchronized peer; 0 if a peer has had none",
+             synchronized peer; absent if a peer has had none",
         );
         let site_keys_behind = Family::default();
         let site_lag = register_seconds_metric(
@@ -234,6 +234,10 @@ impl ClusterMetrics {
         }
     }
 
+    pub(super) fn knows_last_sync_time(&self) -> bool {
+        self.last_sync_time.get() > 0.0
+    }
+
     fn set_site_gauges(&self, now: &ClusterGaugeSnapshot<'_>) {
         self.site_lag.clear();
         self.site_keys_behind.clear();
@@ -269,7 +273,9 @@ impl ClusterMetrics {
             pair.agreed_ms_ago
                 .map_or(0, |ago| now.wall_ms.saturating_sub(ago))
         };
-        let oldest = now.replica_pairs.iter().map(agreed).min().unwrap_or(0);
+        // Only the node that initiates the exchanges of a pair knows their results.
+        let initiated = now.replica_pairs.iter().filter(|pair| pair.is_initiator);
+        let oldest = initiated.map(agreed).min().unwrap_or(0);
         #[expect(clippy::cast_precision_loss, reason = "Unix milliseconds fit in f64")]
         self.last_sync_time.set(oldest as f64 / 1e3);
     }

@@ -1,0 +1,80 @@
+//! Exports the health model, and the names by which alerts identify the cluster and the node.
+
+use std::sync::atomic::AtomicU64;
+
+use prometheus_client::{
+    metrics::{family::Family, gauge::Gauge, info::Info},
+    registry::Registry,
+};
+use quorate_wire::ClusterStatus;
+
+use super::text_format::encode_registry;
+use crate::view::cluster_health::ClusterHealth;
+
+/// Bounds the cardinality during an outage of a cluster with many buckets.
+const UNAVAILABLE_SERIES_MAX: usize = 200;
+
+type Labels<const N: usize> = [(&'static str, String); N];
+
+/// The encoder does not escape label values.
+fn escaped_labels<const N: usize>(labels: [(&'static str, &str); N]) -> Labels<N> {
+    labels.map(|(name, value)| {
+        (
+            name,
+            value
+                .replace('\\', r"\\")
+                .replace('"', "\\\"")
+                .replace('\n', r"\n"),
+        )
+    })
+}
+
+/// Returns the metrics of node `name`. Each scrape has its own registry, so that concurrent scrapes cannot
+/// see a condition disappear for a moment.
+pub(crate) fn health_metrics_text(
+    name: &str,
+    status: &ClusterStatus,
+    health: &ClusterHealth,
+) -> String {
+    let mut registry = Registry::with_prefix("quorate");
+    let names = escaped_labels([
+        ("cluster_name", &status.cluster_name),
+        ("cluster_id", &status.cluster_id),
+        ("node", name),
+    ]);
+    registry.register("cluster", "The node and its cluster", Info::new(names));
+    let conditions = Family::<Labels<3>, Gauge>::default();
+    for condition in &health.conditions {
+        let labels = escaped_labels([
+            ("condition", condition.kind),
+            ("node", condition.node.as_deref().unwrap_or_default()),
+            ("severity", condition.severity.as_str()),
+        ]);
+        conditions.get_or_create(&labels).set(1);
+    }
+    registry.register(
+        "health_condition",
+        "1 for each condition that this node knows of",
+        conditions,
+    );
+    let unavailable = Family::<Labels<3>, Gauge<f64, AtomicU64>>::default();
+    for failure in health
+        .unavailable
+        .iter()
+        .flatten()
+        .take(UNAVAILABLE_SERIES_MAX)
+    {
+        let labels = escaped_labels([
+            ("bucket", &failure.bucket),
+            ("operation", failure.operation),
+            ("site", failure.site.as_deref().unwrap_or_default()),
+        ]);
+        unavailable.get_or_create(&labels).set(failure.share);
+    }
+    registry.register(
+        "unavailable_keys_ratio",
+        "Fraction of a bucket's keys for which an operation lacks a quorum",
+        unavailable,
+    );
+    encode_registry(&registry, &[])
+}
