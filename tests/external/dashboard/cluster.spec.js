@@ -26,8 +26,11 @@ test("dashboard shows node failures and restarts", async ({ dev, page, ui }) => 
 
   await dev.run("dev node kill 2");
   await ui.shows("#notices", "n2 is down");
-  await ui.shows("#notices", "requests fail for keys in default");
-  await ui.shows("#notices", "make sure they are stopped");
+  await ui.shows("#notices", "fail in bucket default: reads, writes");
+  await ui.shows("#notices", "may be a network partition");
+  expect(await notices.innerText()).not.toContain("--dead");
+  expect(await page.locator("#sync").innerText()).not.toContain("never");
+  await expect(page.locator("#nodes .node").last()).toBeInViewport();
   expect(await notices.innerText()).not.toContain("served");
 
   await dev.run("dev node start 2");
@@ -42,6 +45,20 @@ test("dashboard shows node failures and restarts", async ({ dev, page, ui }) => 
   await ui.counts("#nodes .node", 3);
   await dev.run("dev node start 1");
   await ui.summary("All 3 nodes up");
+});
+
+test("node keeps its colour when the membership changes", async ({ dev, page, ui }) => {
+  await dev.start();
+  await ui.open();
+  const n3 = page.locator("#nodes .node", { hasText: "n3" });
+  const colour = new RegExp((await n3.getAttribute("class")).match(/o\d+/)[0]);
+  await dev.run("ring stage leave n2");
+  await dev.run("ring commit", (await dev.json("ring plan")).digest);
+  await dev.run("ring wait");
+  await ui.counts("#nodes .node", 2);
+  await expect(n3).toHaveClass(colour);
+  await page.goto(dev.dashboard(3));
+  await expect(n3).toHaveClass(colour);
 });
 
 test("quarantine notice shows the salvage command", async ({ dev, ui }) => {
@@ -138,7 +155,7 @@ test("slow and large keys are escaped and shown only to admins", async ({ dev, p
   await ui.shows("#activity-note", "No response from n3");
   await expect(() => dev.run("put default", "<img src=x>\u{202e}", "larger")).toPass();
   await ui.shows("#top-largest", "<img src=x>\\u{202e}");
-  await expect(page.locator("main h2").first()).toHaveId("h-load");
+  await expect(page.locator("main h2").first()).toHaveId("h-nodes");
 
   await page.goto(dev.dashboard(2, await dev.createToken("--role read")));
   await ui.shows("#activity-note", "the role admin");
@@ -151,8 +168,8 @@ test("100-node cluster is shown in summarised form", async ({ dev, page, ui }) =
   await page.evaluate(`(() => { ${readFileSync(new URL("large-cluster.js", import.meta.url))} })()`);
   await ui.summary("90 of 100 nodes up");
   await ui.counts("#sync tbody tr", 9);
-  await ui.shows("#notices", "10 nodes are down: n10, n20");
-  await ui.counts("#notices li", 2);
+  await ui.shows("#notices", '10 nodes with "node down": n10, n20');
+  await ui.counts("#notices li", 1);
   await ui.counts("#nodes .node", 100);
   await ui.counts("#by-node li", 8);
   await ui.counts("#hints tbody tr", 9);

@@ -5,6 +5,8 @@ const down = names.filter((_, at) => at % 10 === 9);
 const inflate = {
   "v1/status"(status) {
     status.cluster.epoch += 1;
+    const condition = { kind: "node_down", severity: "warning", command: null };
+    status.health.conditions = down.map((node) => ({ ...condition, node, message: `${node} is down` }));
     status.nodes = names.map((name) => ({
       ...status.nodes[0],
       name,

@@ -24,6 +24,26 @@ const COLOURS = 12;
 const STATUS_POLL_MS = 1000;
 const CLUSTER_POLL_MS = 3000;
 
+const COLOURS_ITEM = `quorate-colours:${location.pathname}`;
+const colours = new Map(JSON.parse(sessionStorage.getItem(COLOURS_ITEM)));
+
+/** Derives a colour from the name alone. Consecutively numbered nodes get different ones. */
+function preferredColour(name) {
+  const [, prefix, number] = name.match(/^(.*?)(\d{0,9})$/);
+  const hash = [...prefix].reduce((sum, letter) => sum + 5 * letter.codePointAt(0), 1);
+  return (hash + Number(number)) % COLOURS;
+}
+
+/** Gives each new node its preferred colour or, if that is taken, the next free one. No other node changes. */
+function assignColours(names) {
+  for (const name of names.filter((name) => !colours.has(name))) {
+    const taken = new Set(names.map((other) => colours.get(other)));
+    const choices = Array.from({ length: COLOURS }, (_, step) => (preferredColour(name) + step) % COLOURS);
+    colours.set(name, choices.find((colour) => !taken.has(colour)) ?? choices[0]);
+    sessionStorage.setItem(COLOURS_ITEM, JSON.stringify([...colours]));
+  }
+}
+
 /** The state that all parts of the page share. */
 const view = {
   token: "",
@@ -39,7 +59,7 @@ const view = {
   fetchJson,
   explain,
   describeError,
-  colour: (node) => `o${Math.max(0, view.order.indexOf(node)) % COLOURS}`,
+  colour: (node) => `o${colours.get(node) ?? preferredColour(node)}`,
   stateOf: (name) => view.status?.nodes.find((node) => node.name === name)?.state ?? "unknown",
   clear() {
     $("path").replaceChildren();
@@ -105,14 +125,13 @@ function describeError(error) {
   return error.hasResponse || error instanceof DeniedError ? error.message : "This node is not responding.";
 }
 
-/** Limits each partition's `replicas` to the responding node's site. `everywhere` has all sites. */
+/** Limits each partition's `replicas` to the responding node's site. */
 function localRing(whole, { nodes, answered_by }) {
   const siteOf = new Map(whole.nodes.map(({ name, site }) => [name, site]));
   const own = nodes.find(({ name }) => name === answered_by)?.site;
   const site = [...siteOf.values()].includes(own) ? own : whole.nodes[0].site;
   const partitions = whole.partitions.map(({ partition, replicas }) => ({
     partition,
-    everywhere: replicas,
     replicas: replicas.filter((name) => siteOf.get(name) === site),
   }));
   return { ...whole, site, siteOf, partitions };
@@ -134,6 +153,7 @@ async function refreshStatus() {
   fillBucketSelector(buckets);
   const known = [...status.nodes, ...view.ring.nodes].map(({ name }) => name);
   view.order = [...new Set(known)].sort((a, b) => a.localeCompare(b, "en", { numeric: true }));
+  assignColours(view.order);
   status.nodes.sort((a, b) => view.order.indexOf(a.name) - view.order.indexOf(b.name));
   const samples = parseMetrics(metrics);
   view.updatedAt = Date.now();

@@ -7,6 +7,7 @@ import {
 /** If more than this many nodes have the same problem, they share one notice. */
 const NOTICES_MAX = 3;
 const NAMES_MAX = 12;
+const TONES = { critical: "bad", warning: "warn", info: "info" };
 
 const percent = (share) => `${(share * 100).toFixed(1)} %`;
 const spaced = (kind) => kind.replaceAll("_", " ");
@@ -133,143 +134,22 @@ function update(item, node) {
   );
 }
 
-/** The most important problems: severity, text, and commands that help. */
+/** The conditions of the server's health model: for each, the tone, the text, and a command that helps. */
 export function notices(view) {
-  const { nodes, cluster } = view.status;
-  const out = outageNotices(view);
-  const add = (isAffected, problem, notice) => {
-    const [first, ...others] = nodes.filter(isAffected);
-    if (!first) return;
-    if (others.length < NOTICES_MAX) {
-      out.push(...[first, ...others].map(notice));
-      return;
-    }
-    const [severity, text, ...commands] = notice(first);
-    const names = abridged([first, ...others].map(({ name }) => name), NAMES_MAX);
-    out.push([severity, `${others.length + 1} nodes ${problem}: ${names}. ${text}`, ...commands]);
+  const { conditions } = view.status.health;
+  const notice = ({ kind, severity, node, message, command }, prefix = "") => {
+    const since = kind === "node_down" && !prefix && view.since.get(node);
+    const text = `${since ? `Since ${new Date(since).toLocaleTimeString()}, ` : prefix}${message}`;
+    const sentence = node ? text : text[0].toUpperCase() + text.slice(1);
+    return command ? [TONES[severity], `${sentence}:`, command] : [TONES[severity], `${sentence}.`];
   };
-  for (const badState of ["down", "suspect"]) {
-    add(({ state }) => state === badState, `are ${badState}`, (node) => downNotice(view, node));
-  }
-  for (const kind of new Set(nodes.flatMap(({ conditions }) => conditions.map(({ kind }) => kind)))) {
-    const of = ({ conditions }) => conditions.find((condition) => condition.kind === kind);
-    add(of, `report "${spaced(kind)}"`, (node) => [of(node).critical ? "bad" : "warn", of(node).message]);
-  }
-  for (const { message } of view.status.departed.flatMap(({ conditions }) => conditions)) {
-    out.push(["info", message]);
-  }
-  add(({ stalls }) => stalls?.length, "have stalled transfers", ({ stalls }) => ["warn", stalls.join("; ")]);
-  add(({ rebuilding }) => rebuilding, "are being rebuilt", ({ name }) => {
-    const until = "until that finishes, it is excluded from read quorums";
-    return ["warn", `${name} lost data and is being rebuilt; ${until}.`];
+  return [...new Set(conditions.map(({ kind }) => kind))].flatMap((kind) => {
+    const alike = conditions.filter((condition) => condition.kind === kind);
+    if (alike.length <= NOTICES_MAX || !alike[0].node) return alike.map((one) => notice(one));
+    const names = [...new Set(alike.map(({ node }) => node))];
+    const nodes = `${plural(names.length, "node")} with "${spaced(kind)}": ${abridged(names, NAMES_MAX)}`;
+    return [notice(alike[0], `${nodes}. For example, `)];
   });
-  const { upgrade, upgrade_blocked_by: blockers } = view.status;
-  if (upgrade === "blocked") {
-    const names = abridged(blockers, NAMES_MAX);
-    out.push(["info", `The upgrade can be finalized once these nodes run the new release: ${names}.`]);
-  } else if (upgrade === "ready") {
-    out.push(["info", "All nodes run the new release. To finalize the upgrade:", "quorate cluster finalize"]);
-  } else if (upgrade === "interrupted") {
-    out.push(["warn", "Finalizing the upgrade was interrupted. Repeat it:", "quorate cluster finalize"]);
-  }
-  if (cluster.under_replicated.length) {
-    const what = `Under-replicated buckets: ${cluster.under_replicated.join(", ")}.`;
-    const why = `The ring has ${plural(view.ring.nodes.length, "node")}, too few for their replicas.`;
-    out.push(["warn", `${what} ${why} To add one:`, "quorate ring stage join NODE"]);
-  }
-  const isExplained = ({ conditions }) => conditions.some(({ kind }) => kind === "corruption_found");
-  if (cluster.corrupt && !nodes.some(isExplained)) {
-    const what = plural(cluster.corrupt, "corrupt record");
-    const text = `${what} found, to be repaired from other replicas. To check everything:`;
-    out.push(["bad", text, "quorate verify"]);
-  }
-  add(({ quarantined }) => quarantined, "have records in quarantine", ({ name, quarantined }) => {
-    const what = `${name} has ${plural(quarantined, "record")} in quarantine`;
-    const text = `${what} that may have been deleted since. To see them:`;
-    return ["info", text, `quorate salvage ${name}`];
-  });
-  const waiting = nodes.filter(({ state, owned }) => state === "joining" && owned === 0);
-  if (waiting.length && cluster.ring_state === "stable" && !view.transfers?.staged.length) {
-    const names = abridged(waiting.map(({ name }) => name), NAMES_MAX);
-    const text = `${names} joined and ${waiting.length === 1 ? "owns" : "own"} nothing yet.`;
-    out.push(["info", `${text} To assign partitions:`, `quorate ring stage join ${waiting[0].name}`]);
-  }
-  return out;
-}
-
-const isDown = (view, name) => view.stateOf(name) === "down";
-const membersUp = (view) => view.ring.nodes.filter(({ name }) => !isDown(view, name)).length;
-const hasMajority = (view) => 2 * membersUp(view) > view.ring.nodes.length;
-
-/** The replicas of a bucket that serve this node's clients: pairs of a site and a count. */
-function servingReplicas({ ring }, { n, mode, sites }) {
-  if (!sites || !ring.site) return [[ring.home, n]];
-  const counts = sites.split(",").map((part) => [part.split("=")[0], Number(part.split("=")[1])]);
-  return mode === "strong" ? counts : [counts.find(([site]) => site === ring.site) ?? counts[0]];
-}
-
-/** Whether too few nodes are up to read and write some keys of a bucket with its own quorums. */
-function lacksQuorum(view, bucket) {
-  const { n, r, w, pr, pw, sloppy } = bucket;
-  const counts = servingReplicas(view, bucket);
-  const inSite = (names, site) => names.filter((name) => view.ring.siteOf.get(name) === site);
-  const up = (names) => names.filter((name) => !isDown(view, name)).length;
-  const siteNodes = counts.flatMap(([site]) => inSite([...view.ring.siteOf.keys()], site));
-  const replicas = counts.reduce((sum, [, count]) => sum + count, 0);
-  // If the quorum is a majority of n, scale it to a majority of this site's replicas.
-  const scale = (count) => (count === (n >> 1) + 1 ? (replicas >> 1) + 1 : count);
-  const clamp = (count) => Math.min(count, replicas, siteNodes.length);
-  const quorum = clamp(Math.max(scale(r), scale(w)));
-  // Any member of the site can be a fallback, but only a replica has the old values.
-  const primaries = clamp(Math.max(pr, pw, sloppy ? 1 : quorum));
-  const owners = ({ everywhere }) =>
-    counts.flatMap(([site, count]) => inSite(everywhere, site).slice(0, count));
-  return up(siteNodes) < quorum || view.ring.partitions.some((one) => up(owners(one)) < primaries);
-}
-
-/** Returns notices about the combined effect of all down members on requests. */
-function outageNotices(view) {
-  if (membersUp(view) === view.ring.nodes.length) return [];
-  const failing = view.buckets.filter((bucket) => lacksQuorum(view, bucket)).map(({ name }) => name);
-  const out = [
-    failing.length
-      ? ["bad", `Too few replicas are up: requests fail for keys in ${failing.join(", ")}.`]
-      : ["info", "All keys are still served, by the replicas that are up."],
-  ];
-  if (!hasMajority(view)) {
-    const text =
-      "No majority is up, so the ring and the buckets cannot be changed. The others may only be " +
-      "unreachable from this node: check their dashboards. If they are permanently lost, make sure " +
-      "they are stopped, remove each as dead, and review the plan:";
-    out.push(["bad", text, "quorate ring stage remove NODE --dead", "quorate ring plan"]);
-  }
-  return out;
-}
-
-function downNotice(view, node) {
-  const since = view.since.get(node.name);
-  const is = `${node.name} is ${node.state}`;
-  const text = since ? `${is} since ${new Date(since).toLocaleTimeString()}.` : `${is}.`;
-  if (node.state === "suspect") {
-    return ["warn", `${text} It has not responded to its peers recently.`];
-  }
-  // A node whose certificate is rejected cannot report its own condition.
-  const peer = view.status.nodes.find((it) => it.unreachable_causes?.[node.name] === "certificate");
-  const rejection = peer?.unreachable[node.name];
-  if (rejection) return ["bad", `${text} Its peers cannot connect to ${rejection}`];
-  const takesPart = view.transfers?.transfers.some((row) => row.node === node.name);
-  const delays = view.status.cluster.ring_state !== "stable" && takesPart;
-  if (!node.owned && !delays) return ["warn", `${text} It owns no partitions.`];
-  const waits = delays ? " The ring change is waiting for it." : "";
-  const pendingHints = node.hints_owed
-    ? ` Other nodes hold ${plural(node.hints_owed, "write")} for it.`
-    : "";
-  if (!hasMajority(view)) return ["bad", `${text}${waits}${pendingHints}`];
-  return [
-    "bad",
-    `${text}${waits}${pendingHints} Start it. If it will not come back, remove it:`,
-    `quorate ring stage remove ${node.name} --dead`,
-  ];
 }
 
 export function showNotices(out) {
@@ -282,13 +162,15 @@ export function showNotices(out) {
 
 /** Draws the page header. */
 export function drawSummary(view) {
-  const { cluster, nodes, answered_by } = view.status;
+  const { cluster, nodes, health, answered_by } = view.status;
   const up = nodes.filter(({ state }) => !["down", "suspect"].includes(state)).length;
   const text =
     up === nodes.length ? `All ${nodes.length} nodes up` : `${up} of ${nodes.length} nodes up`;
   setText($("cluster"), cluster.name);
   document.title = `${up}/${nodes.length} up · ${cluster.name} · Quorate`;
-  $("summary").className = up === nodes.length ? "good" : "bad";
+  const worst = { critical: "bad", warning: "warn" }[health.conditions[0]?.severity] ?? "good";
+  $("summary").className = up === nodes.length ? worst : "bad";
+  const unknown = nodes.filter(({ version, owned }) => owned && version === "").length;
   setText($("summary"), text);
   setText(
     $("facts"),
@@ -296,6 +178,7 @@ export function drawSummary(view) {
       `ring ${cluster.epoch} ${cluster.ring_state}`,
       cluster.hints ? plural(cluster.hints, "hint") : "no hints",
       cluster.corrupt ? `${count(cluster.corrupt)} corrupt` : "no corruption",
+      ...(unknown ? [`unknown for ${plural(unknown, "node")}`] : []),
     ].join(" · "),
   );
   for (const me of document.getElementsByClassName("me")) setText(me, answered_by);

@@ -103,7 +103,7 @@ export function drawSync(view, report) {
       pairs.set(key, pair);
     }
   }
-  const rows = new Map([...pairs].map(([key, pair]) => [key, describe(view, pair)]));
+  const rows = new Map([...pairs].map(([key, pair]) => [key, describe(view, key, pair)]));
   const { converged, reasons } = report;
   const number = (severity) => [...rows.values()].filter((row) => row[0] === severity).length;
   const [differ, unknown] = [number("bad"), number("warn")];
@@ -132,8 +132,12 @@ export function drawSync(view, report) {
   });
 }
 
-function describe(view, pair) {
-  const agreed = pair.agreed_ms_ago === null ? "never" : shortAge(pair.agreed_ms_ago / 1000);
+/** When each pair was last in sync. Only one node of a pair knows that, and it may go down. */
+const lastInSync = new Map();
+
+function describe(view, key, pair) {
+  if (pair.agreed_ms_ago !== null) lastInSync.set(key, Date.now() - pair.agreed_ms_ago);
+  const agreed = lastInSync.has(key) ? shortAge((Date.now() - lastInSync.get(key)) / 1000) : "";
   const downNodes = [pair.node, pair.peer].filter((node) => view.stateOf(node) === "down");
   const state = downNodes.length
     ? `unknown, because ${downNodes.join(" and ")} is down`
@@ -142,7 +146,8 @@ function describe(view, pair) {
       : "different";
   const behind = pair.behind_keys ? `; ${plural(pair.behind_keys, "key")} behind` : "";
   const lastError = pair.trouble ? `; ${pair.trouble}` : "";
-  const title = `${pair.node} and ${pair.peer}: ${state}; last in sync ${agreed}${behind}${lastError}`;
+  const when = agreed || "at an unknown time";
+  const title = `${pair.node} and ${pair.peer}: ${state}; last in sync ${when}${behind}${lastError}`;
   const [severity, sign] = downNodes.length ? ["warn", "?"] : pair.equal ? ["good", "="] : ["bad", "≠"];
   return [severity, `${sign} ${agreed}`, title];
 }
