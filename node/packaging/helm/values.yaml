@@ -46,6 +46,11 @@ networkPolicy:
   # Who may reach the nodes, as in the `from` of a NetworkPolicy. By default, the pods of this namespace.
   clients:
     - podSelector: {}
+# Create a PodMonitor for the Prometheus Operator. networkPolicy.clients must admit Prometheus.
+podMonitor:
+  enabled: false
+  # The labels by which your Prometheus selects PodMonitors.
+  labels: {}
 # Host names for plain HTTP besides those of the Services and the pods, such as that of an Ingress.
 allowedHosts: []
 # Web pages that may use the nodes from a browser (CORS), such as https://shop.example.

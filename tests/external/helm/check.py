@@ -71,6 +71,10 @@ def check_manifests():
             assert [other for other in sets if matches(other["selector"]["matchLabels"], labels)] == [spec]
     assert policies(render("networkPolicy.clients=null"))[0]["ingress"] == [nodes]
     assert policies(render("networkPolicy.enabled=false")) == []
+    kinds = {each["kind"]: each for each in render("podMonitor.enabled=true", "podMonitor.labels.team=db")}
+    monitor, pod = kinds["PodMonitor"], kinds["StatefulSet"]["spec"]["template"]
+    assert monitor["metadata"]["labels"]["team"] == "db"
+    assert monitor["spec"]["selector"]["matchLabels"].items() <= pod["metadata"]["labels"].items()
     zones = ["zones={a,a}", "zones={a,b,c,d}"]
     for wrong in ["replicas=2", "replicaCount=5", "partitions=100", "storage.size=20GB", *zones]:
         result = subprocess.run(["helm", "template", CHART, "--set", wrong], capture_output=True)
