@@ -62,14 +62,15 @@ impl Cluster {
             NodeCondition::critical(ConditionKind::Removed, message)
         } else {
             let message = format!(
-                "{name} will not serve requests until you run: quorate ring stage join {name}"
+                "the members close the connections of an unadmitted node; {name} will not serve requests \
+                 until you run: quorate ring stage join {name}"
             );
             NodeCondition::critical(ConditionKind::NotAdmitted, message)
         })
     }
 
     /// True if `node` is a former member, and its return is neither requested nor staged.
-    fn has_departed(&self, node: NodeId) -> bool {
+    pub(crate) fn has_departed(&self, node: NodeId) -> bool {
         let was_member = || self.config.member(node).is_some();
         let pending = self.pending_members.get(&node);
         !is_ring_member(&self.config, node)

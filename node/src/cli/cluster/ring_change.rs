@@ -11,7 +11,7 @@ use quorate_client::{Client, raw};
 use quorate_ring::SiteCounts;
 use quorate_server::view::{
     health::{is_ring_change_complete, ring_change_stall_reasons, ring_change_wait_reason},
-    ring::{PlanView, TransfersView, ppm_to_fraction},
+    ring::{PlanView, TransfersView, bytes_to_move, ppm_to_fraction},
     text_formats::{format_progress, format_size},
 };
 use quorate_wire::{Limit, RingPlan, RingRequest, RingStatus, StagedChange};
@@ -197,11 +197,13 @@ fn plan_lines(plan: &RingPlan) -> Vec<String> {
         ]
     });
     lines.extend(table(columns, rows));
-    let bytes: u64 = plan.moves.iter().map(|step| step.bytes).sum();
+    let size = bytes_to_move(plan).map_or_else(
+        || "of unknown size".to_owned(),
+        |bytes| format!("about {}", format_size(bytes)),
+    );
     lines.push(format!(
-        "{} replicas move, about {}; {:.1}% of all replicas (the minimum possible is {:.1}%)",
+        "{} replicas move, {size}; {:.1}% of all replicas (the minimum possible is {:.1}%)",
         plan.moves.len(),
-        format_size(bytes),
         ppm_to_fraction(plan.moved_share_ppm) * 100.0,
         ppm_to_fraction(plan.minimum_share_ppm) * 100.0,
     ));
@@ -272,13 +274,25 @@ impl CommitArgs {
     }
 }
 
-/// Runs `ring unstage` or `ring abort`.
-pub(crate) async fn unstage_or_abort(
-    client: &Client,
-    request: RingRequest,
-    out: &mut Out,
-) -> Result<(), Failure> {
-    let status = raw::change_ring(client, request).await?;
+/// Runs `ring unstage`.
+pub(crate) async fn unstage(client: &Client, out: &mut Out) -> Result<(), Failure> {
+    let discarded = client.admin().transfers().await?.staged;
+    let status = raw::change_ring(client, RingRequest::Unstage).await?;
+    let mut json = ring_state_json(&status);
+    json["discarded"] = json!(discarded);
+    out.print(json, || {
+        if discarded.is_empty() {
+            return vec!["nothing was staged".to_owned()];
+        }
+        let mut lines = vec!["discarded".to_owned()];
+        lines.extend(discarded.iter().map(|change| format!("  {change}")));
+        lines
+    })
+}
+
+/// Runs `ring abort`.
+pub(crate) async fn abort(client: &Client, out: &mut Out) -> Result<(), Failure> {
+    let status = raw::change_ring(client, RingRequest::Abort).await?;
     out.print(ring_state_json(&status), || vec![ring_state_line(&status)])
 }
 
@@ -293,12 +307,13 @@ fn transfer_progress_lines(status: &RingStatus) -> Vec<String> {
         LeftIfUsed("PROGRESS"),
     ];
     let rows = status.transfers.iter().map(|row| {
+        let reported = |text| if row.adopted { text } else { "-".to_owned() };
         [
             row.node.clone(),
             if row.up { "up" } else { "down" }.to_owned(),
             if row.adopted { "adopted" } else { "waiting" }.to_owned(),
-            format!("{} of {}", row.done, row.total),
-            format_size(row.bytes),
+            reported(format!("{} of {}", row.done, row.total)),
+            reported(format_size(row.bytes)),
             if row.clean {
                 "nothing"
             } else {
