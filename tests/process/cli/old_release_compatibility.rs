@@ -111,7 +111,9 @@ fn check_cluster(dev: &DevCluster) {
     // Check that no repair or rebuild has run, because either could hide a decoding error.
     let nodes = wait_until("all nodes reach each other at their new addresses", || {
         let nodes = dev.ok(&words("cluster status")).json["nodes"].take();
-        let is_healthy = |node: &Value| node["state"] == "up" && node["version"] != "" && node["unreachable"] == json!({});
+        let is_healthy = |node: &Value| {
+            node["state"] == "up" && node["version"] != "" && node["unreachable"] == json!({})
+        };
         if nodes.as_array().unwrap().iter().all(is_healthy) {
             Ok(nodes)
         } else {

@@ -85,8 +85,8 @@ impl Host {
             }
         }
         let change = Some(&change).filter(|_| !is_outsider);
-        let health =
-            ClusterHealth::assess(&status, Some((&config.ring_for_reads(), &buckets)), change);
+        let ring = config.ring_for_reads();
+        let health = ClusterHealth::assess(&status, Some((&ring, buckets.as_slice())), change);
         health_metrics_text(&self.name, &status, &health)
     }
 

@@ -121,7 +121,7 @@ pub struct MissingQuorums {
     pub min_replicas: usize,
     reads: u32,
     majority: u32,
-    any_replica: u32,
+    listings: u32,
 }
 
 impl MissingQuorums {
@@ -165,7 +165,9 @@ impl MissingQuorums {
             missing.reads += u32::from(!has_data || !is_met_sloppily(&read, &reads));
             missing.writes += u32::from(is_rejected || !is_met_sloppily(&write, &writes));
             missing.majority += u32::from(!read.with_threshold(Threshold::Majority).is_met(reads));
-            missing.any_replica += u32::from(!has_data);
+            // A listing needs R replicas, and ignores PR.
+            let listing = read.with_threshold(Threshold::for_read(bucket, None, Some(0)));
+            missing.listings += u32::from(!listing.is_met(reads));
         }
         missing
     }
@@ -219,7 +221,7 @@ pub(super) fn unavailable_operations(
                     !bucket.indexes.is_empty(),
                     entirely(missing.strict_reads),
                 ),
-                ("key_listings", true, entirely(missing.any_replica)),
+                ("key_listings", true, entirely(missing.listings)),
                 ("feeds", bucket.feed_ms != 0, missing.majority),
             ] {
                 failing.extend(

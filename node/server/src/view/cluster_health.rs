@@ -128,7 +128,7 @@ impl ClusterHealth {
         let unavailable = layout.map(|(ring, buckets)| {
             let usable = UsableNodes::new(ring, status, &[]);
             let failing = unavailable_operations(&usable, buckets);
-            all.extend(availability_conditions(&usable, &failing));
+            all.extend(availability_conditions(status, &usable, &failing));
             failing
         });
         if unavailable.is_none() {
@@ -233,17 +233,30 @@ fn no_majority_condition(members: &[&NodeStatus]) -> Option<Condition> {
         );
         let other = members.iter().find(|node| is_down_or_unresponsive(node));
         let address = other.map_or("", |node| &node.address);
-        Condition::new("no_majority", Critical, message).with_command(format!("quorate cluster status --pin --node {address}"))
+        Condition::new("no_majority", Critical, message)
+            .with_command(format!("quorate cluster status --pin --node {address}"))
     })
 }
 
 /// Describes the failing operations, with one condition for all buckets that are affected alike.
 fn availability_conditions(
+    status: &ClusterStatus,
     usable: &UsableNodes<'_>,
     failing: &[UnavailableOperation],
 ) -> Vec<Condition> {
     let (running, members) = usable.running_and_total_members();
     if failing.is_empty() && running < members {
+        // The quorums were counted in one ring, and on the assumption that each replica is complete.
+        let lacks_records = |node: &NodeStatus| node.gaps > 0 || node.has_data_loss();
+        if status.ring_state != Phase::Stable || status.nodes.iter().any(lacks_records) {
+            let message = "it is unknown whether all keys are served: a ring change or a corrupt \
+                           block can make requests depend on an unavailable member";
+            return vec![Condition::new(
+                "availability_unknown",
+                Warning,
+                message.to_owned(),
+            )];
+        }
         let message = "all keys are still served, by the replicas that are up".to_owned();
         return vec![Condition::new("reduced_redundancy", Info, message)];
     }
@@ -292,6 +305,10 @@ fn liveness_condition(node: &NodeStatus, is_member: bool, may_remove: bool) -> O
     let unresponsive =
         |guess| Condition::new("node_unresponsive", Warning, format!("{name} {guess}"));
     Some(match node.state {
+        NodeState::Down if !is_member && !may_remove => {
+            let message = format!("{name} is down or unreachable, and serves no partitions");
+            Condition::new("non_member_down", Info, message)
+        }
         NodeState::Down if !is_member => {
             let message =
                 format!("{name} is down, and serves no partitions. If it will not come back");

@@ -44,12 +44,16 @@ fn respond_with_status(cx: &Cx<'_>, responses: &Gather<AskStatus>) -> Response {
 /// Returns the status without polling. A reachable peer counts as having responded, but its row has only
 /// what gossip and progress reports have brought.
 pub(crate) fn locally_known_status(cluster: &Cluster, own: &NodeStatus) -> ClusterStatus {
+    // In a large cluster, `can_reach` alone would hide that this node is isolated.
+    let unreachable: Vec<NodeId> = cluster.unreachable_members().collect();
     build_cluster_status(cluster, &|node| {
         if node == cluster.me {
             return Some(own.clone());
         }
-        let is_reachable =
-            cluster.is_up(node) && cluster.can_reach(node) && !cluster.has_departed(node);
+        let is_reachable = cluster.is_up(node)
+            && cluster.can_reach(node)
+            && !unreachable.contains(&node)
+            && !cluster.has_departed(node);
         // In a large cluster, only the reports of gossip neighbours are current.
         let blocker = cluster
             .ring_change_blocker(node)

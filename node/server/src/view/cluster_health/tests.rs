@@ -7,7 +7,12 @@ use super::*;
 
 /// Assesses a ring of `members` nodes, of which the first `up` respond.
 fn assess(members: u8, up: u8) -> ClusterHealth {
-    let row = |at| NodeStatus {
+    assess_with(members, up, |_| {})
+}
+
+/// Like `assess`, but lets `change` modify the status after the ring has been built from it.
+fn assess_with(members: u8, up: u8, change: impl FnOnce(&mut ClusterStatus)) -> ClusterHealth {
+    let row = |at: u8| NodeStatus {
         name: format!("n{at}"),
         state: if at <= up {
             NodeState::Up
@@ -17,7 +22,7 @@ fn assess(members: u8, up: u8) -> ClusterHealth {
         version: (at <= up).then(String::new),
         ..NodeStatus::default()
     };
-    let status = ClusterStatus {
+    let mut status = ClusterStatus {
         nodes: (1..=members).map(row).collect(),
         cluster_version: ClusterVersion::NEWEST,
         ..ClusterStatus::default()
@@ -39,7 +44,8 @@ fn assess(members: u8, up: u8) -> ClusterHealth {
         bucket("carts", Mode::Siblings, true),
         bucket("locks", Mode::Strong, false),
     ];
-    ClusterHealth::assess(&status, Some((&ring, &buckets)), None)
+    change(&mut status);
+    ClusterHealth::assess(&status, Some((&ring, buckets.as_slice())), None)
 }
 
 fn text(health: &ClusterHealth) -> String {
@@ -54,7 +60,13 @@ fn healthy_cluster_has_no_conditions() {
 #[test]
 fn removal_is_advised_only_with_a_majority() {
     assert!(text(&assess(4, 3)).contains("remove n4 --dead"));
-    let split = text(&assess(4, 2));
+    let split = text(&assess_with(4, 2, |status| {
+        status.nodes.push(NodeStatus {
+            name: "joining".to_owned(),
+            state: NodeState::Down,
+            ..NodeStatus::default()
+        });
+    }));
     assert!(
         split.contains("network partition") && !split.contains("remove"),
         "{split}"
@@ -62,7 +74,7 @@ fn removal_is_advised_only_with_a_majority() {
 }
 
 #[test]
-fn fallbacks_help_neither_range_queries_nor_strong_keys() {
+fn fallbacks_help_neither_queries_nor_listings_nor_strong_keys() {
     let failing = |members, up| -> Vec<String> {
         let all = assess(members, up).unavailable.unwrap().into_iter();
         all.map(|failure| format!("{} {}", failure.bucket, failure.operation))
@@ -71,7 +83,26 @@ fn fallbacks_help_neither_range_queries_nor_strong_keys() {
     assert!(failing(4, 3).is_empty());
     assert_eq!(
         failing(4, 2),
-        ["carts range_queries", "locks reads", "locks writes"]
+        [
+            "carts range_queries",
+            "carts key_listings",
+            "locks reads",
+            "locks writes",
+            "locks key_listings"
+        ]
     );
     assert_eq!(failing(3, 1)[..2], ["carts reads", "carts writes"]);
+}
+
+#[test]
+fn availability_is_unknown_with_node_down_during_ring_change_or_refill() {
+    assert!(text(&assess(3, 2)).contains("all keys are still served"));
+    for health in [
+        assess_with(3, 2, |status| status.ring_state = Phase::Moving),
+        assess_with(3, 2, |status| status.nodes[0].gaps = 1),
+    ] {
+        let shown = text(&health);
+        assert!(shown.contains("it is unknown whether"), "{shown}");
+        assert!(!shown.contains("still served"), "{shown}");
+    }
 }
