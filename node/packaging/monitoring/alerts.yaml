@@ -102,6 +102,17 @@ groups:
             Cluster {{ $labels.cluster_name }}: {{ $labels.node }} responds neither to its peers nor to Prometheus.
           runbook_url: node/docs/how-to/runbook.md#quoratenodedown
 
+      # A node in a crash loop is never down for long enough to raise QuorateNodeDown.
+      - alert: QuorateNodeRestarts
+        expr: |
+          (resets(quorate_uptime_seconds[30m]) > 3)
+          * on (job, cluster, namespace, instance) group_left (cluster_name, cluster_id, node) quorate:node:info
+        labels: { severity: warning }
+        annotations:
+          summary: >-
+            Cluster {{ $labels.cluster_name }}: {{ $labels.node }} has restarted {{ $value }} times in 30 minutes.
+          runbook_url: node/docs/how-to/runbook.md#quoratenoderestarts
+
       - alert: QuorateNetworkPartition
         expr: quorate:node:unreachable and on (job, cluster, namespace, cluster_name, cluster_id, node) quorate:node:up
         for: 5m
