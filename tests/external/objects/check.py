@@ -197,6 +197,16 @@ class Restrictions(unittest.TestCase):
         fails(f"backup {self.url}", "another backup")
         ok(f"backup verify {self.url}")
 
+    def test_backup_fails_if_its_base_is_deleted_meanwhile(self):
+        def delete_base(seen):
+            if seen.command == "PUT":
+                request("pruned/base/backup.json", "DELETE")
+
+        ok("backup s3://public/pruned/base")
+        PROXY.inject(delete_base)
+        done = run("backup s3://public/pruned/next --since s3://public/pruned/base")
+        assert done.returncode and "was deleted" in done.stdout, done
+
     def test_slow_upload_with_private_ca_is_sent_once(self):
         tool(
             "openssl req -x509 -newkey rsa:2048 -nodes -keyout tls.key -out tls.pem -subj /CN=store "

@@ -137,6 +137,56 @@ fn prune_keeps_two_complete_chains_unfinished_backups_and_unknown_files() {
 }
 
 #[test]
+fn prune_does_not_count_chains_that_lack_data() {
+    let dev = cluster_with_key();
+    let all = [FULL; 5].map(|options| back_up(&dev, options));
+    fs::write(all[2].join("default.1.jsonl.gz"), "").unwrap();
+    edit_manifest(all[3].join("backup.json"), |manifest| {
+        manifest["buckets"][0]["unreadable"] = json!(["aw=="]);
+    });
+    dev.ok(&words("put default later v"));
+    fs::remove_file(back_up(&dev, "").join("default.1.keys.gz")).unwrap();
+    assert_eq!(dev.ok(&words(PRUNE)).json["deleted"], json!([]));
+    back_up(&dev, FULL);
+    dev.ok(&words(PRUNE));
+    assert!(!all[0].exists() && all[1].exists());
+}
+
+#[test]
+fn backups_of_fewer_buckets_replace_a_chain_only_after_a_drop() {
+    let dev = cluster_with_key();
+    dev.ok(&words("bucket create more"));
+    let whole = back_up(&dev, "");
+    dev.fails(
+        2,
+        "invalid_argument",
+        &words("backup root --auto --bucket default"),
+    );
+    dev.ok(&words("backup root/a --bucket default"));
+    dev.ok(&words("backup root/b --bucket default"));
+    assert_eq!(dev.ok(&words(PRUNE)).json["deleted"], json!([]));
+    dev.ok(&words("bucket drop more --yes"));
+    back_up(&dev, FULL);
+    back_up(&dev, FULL);
+    dev.ok(&words(PRUNE));
+    assert!(!whole.exists());
+}
+
+#[test]
+fn prune_keeps_base_that_is_needed_through_backup_outside_series() {
+    let dev = cluster_with_key();
+    fs::create_dir(dev.dir.path().join("root")).unwrap();
+    dev.ok(&words("backup root/a"));
+    dev.ok(&words("backup outside --since root/a"));
+    dev.ok(&words("backup root/b --since outside --base root/a"));
+    back_up(&dev, FULL);
+    back_up(&dev, FULL);
+    dev.ok(&words(PRUNE));
+    let verified = dev.ok(&words("backup verify root/b --base outside --base root/a"));
+    assert_eq!(verified.json["keys"], 1);
+}
+
+#[test]
 fn restore_before_selects_by_end_time_and_stops_at_corrupt_manifest() {
     let dev = cluster_with_key();
     let first = back_up(&dev, "");

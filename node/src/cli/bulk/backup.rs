@@ -247,7 +247,7 @@ impl BackupArgs {
         let _interrupt = exit_on_interrupt(advice)?;
         let copied = back_up_buckets(client, manifest, folder, base_chain, retry_for).await;
         let manifest = copied.map_err(|mut failure| {
-            failure.advice = Some(advice.to_owned());
+            failure.advice = (failure.code != ErrorCode::NotFound).then(|| advice.to_owned());
             failure
         })?;
         if let Some(name) = self
@@ -390,6 +390,17 @@ async fn back_up_buckets(
     progress.stop_display().await;
     copied?;
     manifest.access = access_rules::fetch_access_rules(client, retry_for).await?;
+    // A `prune` that listed the series before this backup began does not know that the base is needed.
+    if let Some(chain) = &*base_chain
+        && let Some((base, _)) = chain.layers.first()
+        && !Manifest::finished_backup_exists(base)?
+    {
+        let message = format!(
+            "the base backup {} was deleted, so this backup is unfinished; take a full backup instead",
+            base.name()
+        );
+        return Err(Failure::new(ErrorCode::NotFound, message));
+    }
     manifest.ended = Some(rfc3339(now_ms()));
     manifest.save_finished(&folder)?;
     Ok(manifest)

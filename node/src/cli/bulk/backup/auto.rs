@@ -34,6 +34,7 @@ pub(super) async fn next_backup(
     let series = Series::read(root)?;
     series.warn_of_corrupt_manifests();
     check_same_cluster(client, &series).await?;
+    check_no_bucket_omitted(client, &series, buckets).await?;
     let corrupt = series
         .corrupt
         .iter()
@@ -86,6 +87,30 @@ pub(super) async fn next_backup(
     };
     print_note(&format!("taking a full backup, because {reason}"));
     Ok((target, None))
+}
+
+/// Rejects a narrower `--bucket` selection, whose backups would displace the only ones of the other buckets.
+async fn check_no_bucket_omitted(
+    client: &Client,
+    series: &Series,
+    buckets: &[String],
+) -> Result<(), Failure> {
+    if buckets.is_empty() {
+        return Ok(());
+    }
+    for bucket in client.admin().buckets().await? {
+        let name = &bucket.name;
+        let has_bucket = |backup: &SeriesEntry| {
+            backup.has_generated_name() && backup.manifest.selected_buckets.contains(name)
+        };
+        if !buckets.contains(name) && series.backups.iter().any(has_bucket) {
+            return Err(Failure::usage(format!(
+                "this series also covers bucket {name}. Nothing was written; add --bucket {name}, or \
+                 start a new series elsewhere"
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// Rejects the series of another cluster, so that an empty replacement cannot become the newest backup.

@@ -1,12 +1,18 @@
 //! `quorate backup prune`: deletes the old chains of a series.
 
-use std::{cmp::Reverse, collections::BTreeMap, path::PathBuf, time::Duration};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, VecDeque},
+    path::PathBuf,
+    time::Duration,
+};
 
 use quorate_server::view::text_formats::parse_duration;
 use serde_json::json;
 
 use super::{
-    read::IdentityArgs,
+    folder::ReadError,
+    read::{IdentityArgs, check_backup_files_intact},
     series::{BackupState, Series, SeriesEntry, age, time_in_name},
 };
 use crate::cli::{
@@ -47,7 +53,9 @@ impl PruneArgs {
         let root = self.keys.locate_folder(&self.root, timeout)?;
         let series = Series::read(&root)?;
         check_prunable(&series)?;
-        let expired = expired_backups(&series, self.keep);
+        let expired = expired_backups(&series, self.keep).map_err(|failure| {
+            Failure::new(failure.code, format!("{failure}. Nothing was deleted"))
+        })?;
         let (count, kept) = (expired.len(), series.backups.len() - expired.len());
         if self.yes && !self.dry_run {
             for (done, backup) in expired.iter().enumerate() {
@@ -123,7 +131,7 @@ fn check_prunable(series: &Series) -> Result<(), Failure> {
 }
 
 /// Returns the backups to delete. Each comes before its base, so that an interruption breaks no backup.
-fn expired_backups(series: &Series, keep: Duration) -> Vec<&SeriesEntry> {
+fn expired_backups(series: &Series, keep: Duration) -> Result<Vec<&SeriesEntry>, Failure> {
     let mut expired = Vec::new();
     let mut chains: BTreeMap<&str, Vec<&SeriesEntry>> = BTreeMap::new();
     for backup in &series.backups {
@@ -142,24 +150,87 @@ fn expired_backups(series: &Series, keep: Duration) -> Vec<&SeriesEntry> {
         let manifest = &backup.manifest;
         age(manifest.ended.as_ref().unwrap_or(&manifest.began)).is_some_and(|age| age > keep)
     };
-    let mut complete_chains = 0;
-    for mut chain in chains {
-        if complete_chains < COMPLETE_CHAINS_MIN || !chain.iter().all(is_old) {
-            complete_chains += usize::from(chain.iter().any(|backup| backup.is_complete()));
-        } else if chain
-            .iter()
-            .any(|backup| backup.state == BackupState::Unfinished)
-            || chain.iter().all(|backup| backup.manifest.since.is_some())
-        {
+    // The last finished backups of the kept chains. Their files are checked only if a deletion depends on it.
+    let mut unchecked: VecDeque<&SeriesEntry> = VecDeque::new();
+    let mut intact: Vec<&SeriesEntry> = Vec::new();
+    let outside_base_ms = series
+        .backups
+        .iter()
+        .rfind(|backup| {
+            backup.base_name().is_some_and(|name| name.contains('/'))
+                && series.with_bases(backup).len() == 1
+        })
+        .map(SeriesEntry::order_ms);
+    for (rank, mut chain) in chains.into_iter().enumerate() {
+        if rank >= COMPLETE_CHAINS_MIN && chain.iter().all(is_old) {
+            let is_replaced = |intact: &[&SeriesEntry]| {
+                let replacements = intact.iter().filter(|newer| covers_buckets(newer, &chain));
+                replacements.count() >= COMPLETE_CHAINS_MIN
+            };
+            while !is_replaced(&intact)
+                && let Some(newer) = unchecked.pop_front()
+            {
+                intact.extend(is_intact(series, newer)?.then_some(newer));
+            }
+            let reason = if chain
+                .iter()
+                .any(|backup| backup.state == BackupState::Unfinished)
+            {
+                "it has an unfinished backup"
+            } else if chain.iter().all(|backup| backup.manifest.since.is_some()) {
+                "its full backup is not in the series"
+            } else if outside_base_ms.is_some_and(|ms| chain[0].order_ms() <= ms) {
+                "a newer backup may depend on it through a base outside the series"
+            } else if is_replaced(&intact) {
+                chain.sort_by_cached_key(|backup| series.with_bases(backup).len());
+                expired.extend(chain.into_iter().rev());
+                continue;
+            } else {
+                "fewer than two newer chains are intact and have all its buckets"
+            };
             print_note(&format!(
-                "warning: keeping the old chain of {}, which has an unfinished backup or no full one; \
-                 delete it by hand if it is not needed",
+                "warning: keeping the old chain of {}, because {reason}",
                 chain[0].folder.name()
             ));
-        } else {
-            chain.sort_by_cached_key(|backup| series.with_bases(backup).len());
-            expired.extend(chain.into_iter().rev());
+        }
+        unchecked.extend(
+            chain
+                .into_iter()
+                .rfind(|backup| backup.state != BackupState::Unfinished),
+        );
+    }
+    Ok(expired)
+}
+
+/// Whether `newer` has every bucket of `chain`. Between two backups of `--auto`, which rejects a narrower
+/// selection, a bucket can be absent only because it was dropped.
+fn covers_buckets(newer: &SeriesEntry, chain: &[&SeriesEntry]) -> bool {
+    chain.iter().all(|old| {
+        let mut buckets = old.manifest.selected_buckets.iter();
+        (old.has_generated_name() && newer.has_generated_name())
+            || buckets.all(|name| newer.manifest.bucket(name).is_some())
+    })
+}
+
+/// Whether a backup lacks no key, and its files and those of its bases pass [`check_backup_files_intact`].
+fn is_intact(series: &Series, backup: &SeriesEntry) -> Result<bool, Failure> {
+    let lacks_keys = backup
+        .manifest
+        .buckets
+        .iter()
+        .any(|part| !part.unreadable.is_empty());
+    if lacks_keys || !backup.is_complete() {
+        return Ok(false);
+    }
+    for layer in series.with_bases(backup) {
+        match check_backup_files_intact(&layer.folder, &layer.manifest, "take a full backup") {
+            Ok(()) => {}
+            Err(ReadError::Corrupt(failure)) => {
+                print_note(&format!("warning: {failure}"));
+                return Ok(false);
+            }
+            Err(ReadError::Unreadable(failure)) => return Err(failure),
         }
     }
-    expired
+    Ok(true)
 }

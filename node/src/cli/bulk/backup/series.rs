@@ -105,7 +105,11 @@ impl SeriesEntry {
         self.state == BackupState::Complete
     }
 
-    fn base_name(&self) -> Option<&str> {
+    pub(super) fn has_generated_name(&self) -> bool {
+        time_in_name(&self.name).is_some_and(|ms| name_for_time(ms) == self.name)
+    }
+
+    pub(super) fn base_name(&self) -> Option<&str> {
         Some(&self.manifest.since.as_ref()?.target)
     }
 
