@@ -148,7 +148,7 @@ impl NodeStats {
             .max(self.uploading_until)
             .map(|waiting_since| now.saturating_duration_since(waiting_since));
         self.in_flight > 0
-            && waited.is_some_and(|waited| 2 * self.latency.slow_threshold() < waited)
+            && waited.is_some_and(|waited| self.latency.unresponsive_threshold() < waited)
     }
 }
 

@@ -52,6 +52,16 @@ impl LatencyEstimator {
         let limit = self.mean_us.saturating_add(8 * self.deviation_us);
         Duration::from_micros(limit).clamp(SLOW_THRESHOLD_MIN, SLOW_THRESHOLD_MAX)
     }
+
+    /// How long a node may complete no request before it counts as unresponsive. The mean limits this time,
+    /// because one late response raises the deviation enough to hide the next stall.
+    pub(crate) fn unresponsive_threshold(self) -> Duration {
+        let mut limit = self.slow_threshold();
+        if self.mean_us > 0 {
+            limit = limit.min(Duration::from_micros(self.mean_us) * 4);
+        }
+        2 * limit.max(SLOW_THRESHOLD_MIN)
+    }
 }
 
 #[cfg(test)]
@@ -73,6 +83,18 @@ mod tests {
         assert!(latency.slow_threshold() >= Duration::from_millis(100));
         latency.record(Duration::MAX, now);
         assert_eq!(latency.slow_threshold(), SLOW_THRESHOLD_MAX);
+    }
+
+    #[test]
+    fn one_late_response_does_not_hide_next_stall() {
+        let (now, ms) = (Instant::now(), Duration::from_millis);
+        let mut latency = LatencyEstimator::default();
+        assert_eq!(latency.unresponsive_threshold(), 2 * SLOW_THRESHOLD_MAX);
+        latency.record(ms(2), now);
+        assert_eq!(latency.unresponsive_threshold(), ms(60));
+        latency.record(ms(82), now);
+        assert!(latency.slow_threshold() > ms(150));
+        assert_eq!(latency.unresponsive_threshold(), ms(96));
     }
 
     #[test]

@@ -159,7 +159,9 @@ impl PeerHealth {
     fn find_lagging_nodes(&mut self, work: Work, sent: Instant, now: Instant) {
         let took = now.since(sent);
         let usual = &mut self.usual[work as usize];
-        *usual = (*usual * 7 + took) / 8;
+        // Cap the sample, because it may span a stall, or an idle period after a lost message.
+        let sample = took.min((*usual).max(LAG_MIN) * LAG_RESPONSE_TIMES);
+        *usual = (*usual * 7 + sample) / 8;
         let lag_max = (took.max(*usual) * LAG_RESPONSE_TIMES).max(LAG_MIN) + self.lag_for_size(now);
         self.timed.retain(|&(kind, node), &(_, since)| {
             let is_lagging = kind == work && since + lag_max < sent;
@@ -208,5 +210,21 @@ impl PeerHealth {
             self.large_transfer = Some((now, extra));
         }
         Some(extra)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::fixture::node_id;
+
+    #[test]
+    fn one_late_response_does_not_hide_lagging_node() {
+        let at = |ms| Instant::START + Duration::from_millis(ms);
+        let mut health = PeerHealth::default();
+        health.find_lagging_nodes(Work::Write, at(0), at(60_000));
+        health.on_local_write_started(node_id(1), at(60_000));
+        health.find_lagging_nodes(Work::Write, at(60_070), at(60_072));
+        assert!(health.is_lagging(node_id(1), at(60_072)));
     }
 }
