@@ -308,8 +308,13 @@ impl StrongReadOp {
             .states
             .pending_requests()
             .any(|(_, request)| self.overdue_before <= request.sent_at);
-        if self.states.meets_quorum(&self.quorum) && !expects_more && !self.fetch_from_others(cx) {
-            return self.write_back_newest(cx);
+        if self.states.meets_quorum(&self.quorum) && !expects_more {
+            // The owners that have responded can complete the read, so do not wait for an avoided one.
+            let others = self.uncalled_owners(cx);
+            if others.iter().all(|node| cx.should_avoid(*node)) {
+                return self.write_back_newest(cx);
+            }
+            self.fetch_from_others(cx);
         }
         self.wait_for_next_timeout()
     }

@@ -9,13 +9,18 @@ use std::time::Duration;
 
 use quorate_ring::{NodeId, NodeUuid};
 use quorate_wire::{
-    BucketOptions, Cause, ErrorBody, ErrorCode, Mode, Response, WriteReply, WriteRequest,
+    BucketOptions, Cause, ErrorBody, ErrorCode, GetRequest, Mode, Request, Response, WriteReply,
+    WriteRequest,
 };
 
 use super::{DEDUP_ENTRIES_MAX, ForwardDedup};
 use crate::cluster::buckets::tests::ring_for;
 use crate::{
-    message::{ForwardRequest, Message, RpcId, ring_change::RingMessage},
+    message::{
+        ForwardRequest, Message, ReplicaKeyState, RpcId, fetch_record::FetchReply,
+        ring_change::RingMessage,
+    },
+    model::gc_epoch::GcEpoch,
     node::fixture::{Fixture, node_id, record_key, ring_change_config},
     storage::RecordKey,
 };
@@ -416,4 +421,33 @@ fn forward_omits_issue_time_while_clocks_disagree() {
     }
     fixture.put(&key, |_| ());
     assert_eq!(take_forwards(&mut fixture)[0].write.issued_ms, 0);
+}
+
+#[test]
+fn strong_read_without_agreement_is_proposed_instead_of_awaiting_avoided_owner() {
+    let mut fixture = with_strong(3);
+    let avoided = node_id(5);
+    let key = strong_key(&fixture, |owners| owners.contains(&avoided));
+    fixture.node.shared.cluster.set_peer_draining(avoided, true);
+    fixture.request(Request::Get(GetRequest {
+        bucket: "strong".to_owned(),
+        key: key.into(),
+        timeout_ms: 5_000,
+        ..GetRequest::default()
+    }));
+    let fetches = fixture.take_sent_messages(|message| match message {
+        Message::Fetch { id, .. } => Some(*id),
+        _ => None,
+    });
+    for (owner, id) in fetches {
+        let reply = FetchReply {
+            state: ReplicaKeyState::Absent,
+            suspect: false,
+            digest: false,
+            gc_epoch: GcEpoch::ZERO,
+            accepted: false,
+        };
+        fixture.receive_from(owner, Message::Fetched { id, reply });
+    }
+    assert_ne!(take_forwards(&mut fixture).remove(0).to, avoided);
 }
