@@ -387,6 +387,11 @@ impl Fixture {
         self.receive_from(witness, Message::Gossip(message));
     }
 
+    /// Stops a peer without a report, so that the node must detect that by its heartbeats.
+    pub(crate) fn stop_peer_unreported(&mut self, peer: NodeId) {
+        self.down.insert(peer);
+    }
+
     /// Brings all stopped peers back up.
     pub(crate) fn restart_peers(&mut self) {
         self.peer_restarts += 1;

@@ -219,6 +219,7 @@ impl Components {
                 operations.visit_all(cx, put::WriteOp::fail_if_quorum_lost);
                 operations.visit_all(cx, strong::propose::ProposeOp::fail_if_quorum_lost);
                 operations.visit_all(cx, put::forward::ForwardOp::fail_if_coordinators_lost);
+                write_batch::on_peers_lost(cx, operations);
             }
             InternalEvent::UnreadableConfig(reason) => {
                 self.store_failed = true;

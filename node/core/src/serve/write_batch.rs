@@ -241,6 +241,11 @@ pub(crate) fn abandon_all(cx: &mut Cx<'_>, operations: &mut Operations) {
     }
 }
 
+/// Stops all batches from waiting for replicas that have become unreachable.
+pub(crate) fn on_peers_lost(cx: &mut Cx<'_>, operations: &mut Operations) {
+    operations.visit_all(cx, WriteBatchOp::advance_if_phase_complete);
+}
+
 fn entries_by_node(entries: &[BatchEntry]) -> LiteMap<NodeId, Vec<usize>> {
     let mut entries_by_node: LiteMap<_, Vec<_>> = LiteMap::new();
     for (index, entry) in entries

@@ -222,3 +222,22 @@ fn ring_change_ends_batch_with_unknown_outcome() {
     respond_to_copies(&mut fixture, "");
     assert_eq!(outcomes(&fixture, request), [Unknown]);
 }
+
+#[test]
+fn batch_ends_with_unknown_outcome_once_its_replicas_are_unreachable() {
+    let mut fixture = cluster();
+    let request = fixture.request(Request::WriteBatch(batch(1)));
+    respond_to_lookups(&mut fixture, "");
+    let peers = [2, 3].map(node_id);
+    for peer in peers {
+        fixture.stop_peer_unreported(peer);
+    }
+    while peers
+        .iter()
+        .any(|peer| fixture.node.shared.cluster.can_reach(*peer))
+    {
+        assert!(fixture.reply_for(request).is_none());
+        fixture.advance_ms(10);
+    }
+    assert_eq!(outcomes(&fixture, request), [Unknown]);
+}
