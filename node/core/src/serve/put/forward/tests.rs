@@ -444,7 +444,7 @@ fn strong_read_without_agreement_is_proposed_instead_of_awaiting_avoided_owner()
             state: ReplicaKeyState::Absent,
             suspect: false,
             digest: false,
-            gc_epoch: GcEpoch::ZERO,
+            gc_epoch: GcEpoch::first_in_ring_epoch(fixture.node.shared.cluster.ring.epoch()),
             accepted: false,
         };
         fixture.receive_from(owner, Message::Fetched { id, reply });
